@@ -68,6 +68,12 @@ or of its own state.
 DECLINED: Final = "declined"
 """A request that decode never started has this cause. It is not counted as a failure."""
 
+REPEATED: Final = "leg_repeated"
+"""A router traces this as ``GivenUp`` when it sends a leg again with the same room and attempt.
+
+No request fails with it.
+"""
+
 DRAINING: Final = "endpoint_draining"
 """A request that comes during a drain fails with this cause."""
 

@@ -101,6 +101,15 @@ def unmatched(
     is_only_stage: prefill is no pipeline. One of several stages may lack a named group of decode.
     """
     found = partners(prefill, decode)
+    for group, partner in zip(prefill, found, strict=True):
+        # Decode would count these as written, because prefill lists them among its layers.
+        unsent = set(group.layers if group.optional else group.optional_layers)
+        unsent.difference_update(() if partner is None else decode[partner].layers)
+        if any(not unsent.isdisjoint(other.layers) for other in decode):
+            return (
+                f"decode has the layers of prefill's cache group {group.name!r} in another group; "
+                "use the same names"
+            )
     unpaired = [
         ("decode", group) for group, partner in zip(prefill, found, strict=True) if partner is None
     ]
@@ -115,12 +124,6 @@ def unmatched(
             return (
                 f"{lacking_side} lacks the cache group {group.name!r}; "
                 "serve the same model with the same options on both"
-            )
-        shares_layers = any(not set(group.layers).isdisjoint(other.layers) for other in decode)
-        if lacking_side == "decode" and shares_layers:
-            return (
-                f"decode has the layers of prefill's cache group {group.name!r} in another group; "
-                "use the same names"
             )
     return None
 

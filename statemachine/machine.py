@@ -17,6 +17,9 @@ Either side can become Failed at any point, and then notifies the other. Decode 
 prefill answers AbortAck once none of its writes is running. Timeouts and heartbeats end the request
 if the other side is silent.
 
+A Success has a receipt, which names the prompt that was written and the pages that it went to.
+Decode counts only those that match its own (``decode/receipts.py``).
+
 Two machines for each room
 --------------------------
 
@@ -354,6 +357,14 @@ class RoomMachine(Machine):
             return room
         return Room(own, local._replace(expected=0, arrived=0, outstanding=0, last=False, asked=0))
 
+    def accepts(self, room: Room, incarnation: Incarnation) -> bool:
+        """Return whether a fact for this incarnation can change a stored room, or take it over."""
+        own, local = room
+        if incarnation == own or not self._strict:
+            return True
+        is_later = incarnation.epoch == own.epoch and incarnation.attempt > own.attempt
+        return is_later and local.poll in UNOWNED
+
     def is_ahead(self, room: Room, incarnation: Incarnation) -> bool:
         """Return whether this is a later attempt at a room whose current attempt has not ended.
 
@@ -382,7 +393,7 @@ class RoomMachine(Machine):
             actions = tuple([(name, _argument(words, detail)) for name, words in answers])
             return room, incarnation, actions
 
-        if room.local.poll in UNOWNED:
+        if self.accepts(room, incarnation):
             after, actions, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
             # A fact that creates no room must not erase what is known of the earlier attempt.
             if after.local.poll == "Absent":

@@ -124,6 +124,16 @@ def publish_unreserved(self: Receiver, entry: Entry, pages: object) -> None:
     self.deliver("MetadataSent", entry.incarnation)
 
 
+def accept_any_digest(publication: object, receipt: object) -> tuple[object, None]:
+    """Find no problem in a writer's receipt."""
+    return publication, None
+
+
+def number_alike(self: object, node: str, own: Incarnation) -> int:
+    """Give every publication the number 1."""
+    return 1
+
+
 def ignore_failed_pins(self: object, loads: object, failed: object) -> object:
     """Report every failed load as over, even if pinning its blocks has failed."""
     return loads

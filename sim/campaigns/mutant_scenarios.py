@@ -163,6 +163,35 @@ at_s = 1.001
 for_s = 1
 delay_s = 1.0
 """,
+    "two writers pair one room's decodes in opposite orders": """
+[topology]
+counts_attempts = false
+prefill = { tp = 2 }
+decode = { count = 2 }
+[workload]
+kind = "requests"
+requests = [
+  { at_s = 1.0, input_tokens = 512, output_tokens = 2, room = 7 },
+  { at_s = 1.05, input_tokens = 512, output_tokens = 2, room = 7 },
+]
+[[fault]]
+kind = "router_lag"
+at_s = 1.04
+prefill_s = 0.6
+[[fault]]
+kind = "link_lag"
+target = "D0"
+peer = "P0/tp1"
+for_s = 2
+delay_s = 0.3
+""",
+    "an attempt comes again after decode's tombstone": ONE + """
+[timing]
+hostile_s = 40
+[[fault]]
+kind = "leg_repeat"
+delay_s = 30
+""",
     "writes fail": ONE + """
 [[fault]]
 kind = "write_fail"

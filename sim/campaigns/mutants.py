@@ -24,11 +24,12 @@ from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator import engines
 from kvpoll.sim.simulator.mechanisms.prefill import DetailedPrefill
 from kvpoll.sim.simulator.run import Enough, Outcome, Run
+from kvpoll.sim.simulator.world import World
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import Stream, Violated
 from kvpoll.statemachine import decisions, groups
-from kvpoll.statemachine.decode import finder
+from kvpoll.statemachine.decode import finder, receipts
 from kvpoll.statemachine.decode.backoff import Backoff
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.finder import Finder
@@ -209,10 +210,24 @@ MUTANTS: Final = [
     ),
     Mutant(
         invariant="S5",
-        description="the prompt in the aux row is not compared",
+        description="the prompt is not compared",
         scenario="two decode engines wait in one room",
-        target=Target(Receiver, "_is_of_another_prompt"),
+        target=Target(receipts, "check"),
         replacement=bugs.do_nothing,
+    ),
+    Mutant(
+        invariant="S5",
+        description="only the first writer's prompt is compared",
+        scenario="two writers pair one room's decodes in opposite orders",
+        target=Target(receipts, "compare"),
+        replacement=bugs.accept_any_digest,
+    ),
+    Mutant(
+        invariant="S5",
+        description="all publications have the same number",
+        scenario="an attempt comes again after decode's tombstone",
+        target=Target(World, "publication_number"),
+        replacement=bugs.number_alike,
     ),
     Mutant(
         invariant="S5",

@@ -14,7 +14,7 @@ from kvpoll.sim.explorer.process import Process, Queue, Timer, Write, WriteState
 from kvpoll.sim.explorer.system import Channel, channel_name
 from kvpoll.sim.inputs.order import GAP, LINK_RESTORED
 from kvpoll.sim.schedulers.direct import LegalCall
-from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.schedulers.worker import Worker, prompt_digest
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.ordered import Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled, covers
@@ -278,12 +278,14 @@ def resume_write(process: Process, number: int, lands: bool) -> None:
     host = process.body.host
     host.emit(WriteSettled(t=0.0, node=write.source, write=number, ok=lands))
     if lands and write.last and write.first == 0:
-        index = process.body.ranks[write.source].unique_index
-        host.send(
-            write.source,
-            write.destination.node,
-            Status(write.destination.incarnation, index, "Success"),
+        status = Status(
+            addressed=write.destination.incarnation,
+            bit=process.body.ranks[write.source].unique_index,
+            node=write.source,
+            outcome="Success",
+            receipt=write.destination.receipt(prompt_digest(write.request)),
         )
+        host.send(write.source, write.destination.node, status)
 
 
 def stop(process: Process, amnesia: bool) -> None:

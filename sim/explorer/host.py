@@ -11,6 +11,7 @@ import functools
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple
+from zlib import crc32
 
 from kvpoll.sim.explorer.frozen import new_freezer, share
 from kvpoll.sim.explorer.process import Process, State, Timers, Write
@@ -337,6 +338,11 @@ class Host(Simulated):
             request=request,
         )
         self.start_transfer(rank.node, write, pages)
+
+    def publication_number(self, node: str, own: Incarnation) -> int:
+        """Derive the number from the request. A counter would tell equal states apart."""
+        request = self.process.body.workers[node].by_pair[own.pair].request
+        return 1 + crc32(f"{node} {tuple(own)} {request.rid}".encode())
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         """Report the failed writes of a rank to a peer as settled."""

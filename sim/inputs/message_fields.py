@@ -25,7 +25,10 @@ AUX_ROW: Final = "AuxRow"
 TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in get_args(Message | EngineMessage)}
 """The types of the messages between ranks, by the first word of their names in traces."""
 
-HIDDEN: Final = frozenset({"reason", "ring", "memory", "nbytes", "groups", "spans", "is_read"})
+HIDDEN: Final = frozenset({
+    "reason", "ring", "memory", "nbytes", "groups", "spans", "is_read",
+    "receipt", "digest_bytes", "writer_sizes",
+})  # fmt: skip
 """The fields that have no effect in a simulation, or no value that a scenario could give."""
 
 

@@ -95,6 +95,8 @@ def _read_fault(
     source.require_forms(place, table, FAULT | kind.forms, required, f"fault {kind.name!r}")
     parameters = {name: table.get(name, default) for name, default in kind.parameters.items()}
     _check_parameters(source, place, parameters, topology)
+    if kind.name == "leg_repeat":  # A client has no leg.
+        require_choice(source, place, parameters, "side", SIDES[1:], "side")
 
     target = table.get("target", "R")
     require_nodes(source, (*place, "target"), [target], topology)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 from zlib import crc32
 
 from kvpoll.sim.schedulers.blocks import BlockPool
@@ -73,6 +73,11 @@ class WorkerEngine(Protocol):
 
     def report_health(self) -> None:
         """Trace what the engine's health endpoint reports."""
+
+
+def prompt_digest(request: Pair | None) -> bytes:
+    """Return the digest of the prompt that ``Worker.request_of`` names, or none without one."""
+    return b"" if request is None else b"%d/%d." % request
 
 
 def is_last_stage(node: str, stages: int) -> bool:
@@ -272,6 +277,15 @@ class Worker(ABC):
         """
         is_foreign = written is not None and self.request_of(own) not in (None, written)
         return (own.room, OTHER_REQUEST) if is_foreign else own.pair
+
+    def digest_of(self, entry: Entry, aux: Any) -> bytes:
+        return prompt_digest(self.request_of(entry.incarnation))
+
+    def expected_digest(self, entry: Entry) -> tuple[bytes, int]:
+        if not self.engine.has_digest:
+            return b"", 0
+        digest = prompt_digest(self.request_of(entry.incarnation))
+        return digest, len(digest)
 
     def compares_prompt(self, entry: Entry) -> bool:
         return self.engine.has_digest

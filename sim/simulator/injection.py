@@ -85,11 +85,19 @@ class Injection(Generic[Cluster_co]):
 
     def strike(self, fault: Fault) -> bool:
         """Fire a fault that has a ``count`` once more. Returns False if that is used up."""
+        has_struck = self.count_strike(fault)
+        if has_struck:
+            self.fired(fault)
+        return has_struck
+
+    def count_strike(self, fault: Fault) -> bool:
+        """Use up one of a fault's ``count``, whose effect may come later. Returns False if none is
+        left.
+        """
         count = fault.parameters["count"]
         if self.strikes[fault.id] >= count:
             return False
         self.strikes[fault.id] += 1
-        self.fired(fault)
         if self.strikes[fault.id] >= count:
             self.spent(fault)
         return True

@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner, offer_name
 from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
-from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.schedulers.worker import Worker, prompt_digest
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
@@ -467,7 +467,9 @@ class Transport:
             status = Status(
                 addressed=write.destination.incarnation,
                 bit=write.source.unique_index,
+                node=write.source.node,
                 outcome="Success",
+                receipt=write.destination.receipt(prompt_digest(write.request)),
             )
             self.world.send(write.source.node, write.destination.node, status)
 

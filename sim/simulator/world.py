@@ -186,6 +186,7 @@ class World(Simulated):
         self.survivors: dict[str, int] = {}
         self.cluster: Nodes
         self._rank_rngs: dict[str, Random] = {}
+        self._publications = 0
 
     def random(self, purpose: str) -> Random:
         """Return a generator for one purpose, whose draws do not change those of the others."""
@@ -226,6 +227,10 @@ class World(Simulated):
         self, node: str, engine: str, route: str, detail: HttpDetail, repeat: int, reply: Reply
     ) -> None:
         self.cluster.request(node, engine, route, detail, repeat, reply)
+
+    def publication_number(self, node: str, own: Incarnation) -> int:
+        self._publications += 1
+        return self._publications
 
     def post(
         self,

@@ -9,6 +9,7 @@ from kvpoll.spec.evidence import liveness
 from kvpoll.spec.invariants.monitor import LIVE_POLLS, Cut, Kind, Recent, with_servers
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import REPEATED
 
 
 class _Request:
@@ -60,7 +61,11 @@ class ClientLeaves(PatientMonitor):
         request = self._admitted.get(event.pair)
         if request is None:
             return
-        if event.cause == "client_left":
+        if event.cause == REPEATED:  # The router does not cancel the copy for this client.
+            del self._admitted[event.pair]
+            if request.has_left:
+                self._tally.exempt("leg_repeated", event.pair)
+        elif event.cause == "client_left":
             self._tally.count(event.pair)
             request.has_left = True
             request.due = self.allow(event.t, event.pair)
@@ -77,7 +82,9 @@ class ClientLeaves(PatientMonitor):
         return step.was_live != step.is_live
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation)
+        pair = event.incarnation.pair
+        if self._requests:
+            pair = self.request_of(event.node, event.incarnation)
         request = self._admitted.get(pair)
         if request is None:
             return

@@ -289,11 +289,16 @@ class HealthyRequests(RequestMonitor):
 
     def on_reserved(self, event: trace.Reserved) -> None:
         if event.pool == "kv" and self._isolates:
-            self._holders.add((event.node, self.request_of(event.node, event.incarnation)))
+            pair = event.incarnation.pair
+            if self._requests:
+                pair = self.request_of(event.node, event.incarnation)
+            self._holders.add((event.node, pair))
 
     def on_released(self, event: trace.Released) -> None:
         if event.pool == "kv":
-            pair = self.request_of(event.node, event.incarnation)
+            pair = event.incarnation.pair
+            if self._requests:
+                pair = self.request_of(event.node, event.incarnation)
             self._holders.discard((event.node, pair))
             if (load := self._loads.get(event.node)) is not None:
                 load.drop(pair, event.t, self.bounds.recover_s)

@@ -190,6 +190,7 @@ class QuiesceZero(PatientMonitor):
                     self._restart_clock(event.t, pair, holding)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
+        super().on_given_up(event)
         holding = self._holdings.get(event.pair)
         if holding is None:
             return
@@ -236,6 +237,10 @@ class QuiesceZero(PatientMonitor):
         if holding.writes or holding.is_hindered:
             if late:
                 self._tally.relax("write_unsettled" if holding.writes else "hindered", pair)
+            return
+        if late and pair in self._repeated:  # The pages may be the copy's, which nobody cancels.
+            self._tally.relax("leg_repeated", pair)
+            del self._holdings[pair]
             return
         needs_timeout = holding.may_miss_end or holding.is_unclaimed
         bound_s = self.bounds.end_s if needs_timeout else self.bounds.stall_s

@@ -162,6 +162,8 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
                 ending.since_t = event.t
                 if event.t > ending.admitted_t + self.bounds.stall_s:
                     ending.renewed = True
+            if opens_room and pair in self._repeated:  # A copy's timeouts start only now.
+                ending.renewed = True
             ending.pending[event.node] = event.node not in self._down
             if "RenewDeadline" in event.actions and self._may_renew(event, ending):
                 ending.renewed = True

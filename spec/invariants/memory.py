@@ -301,6 +301,8 @@ class CompleteSuccess(RequestMonitor):
         pair = event.incarnation.pair
         components = event.components
         admitted = self._admitted.get(self.request_of(event.node, event.incarnation))
+        if admitted is not None and self._is_copy(event, admitted):
+            admitted = None
         if admitted is not None and event.node in admitted.decode:
             components = admitted.writers[admitted.decode.index(event.node)]
         self._tally.count(self.request_of(event.node, event.incarnation))
@@ -317,6 +319,12 @@ class CompleteSuccess(RequestMonitor):
         elif admitted is not None and event.row_source != components[0]:
             evidence = safety.WrongRowWriter(components[0], event.row_source or "nobody")
             self.violate(event.t, event.node, pair, evidence)
+
+    def _is_copy(self, event: trace.Committed, admitted: trace.Admitted) -> bool:
+        """Return whether this is a repeated leg that the router gave another prefill engine."""
+        if admitted.pair not in self._repeated or not event.components:
+            return False
+        return engine_of(event.components[0]) != engine_of(admitted.prefill[0])
 
 
 def _writer(pair: Pair) -> Pair | safety.OtherRequest:

@@ -23,6 +23,7 @@ from kvpoll.spec.trace import (
     Assigned,
     FaultBegan,
     FaultEnded,
+    GivenUp,
     NodeStarted,
     NodeStopped,
     Pair,
@@ -31,7 +32,7 @@ from kvpoll.spec.trace import (
     covers,
     engine_of,
 )
-from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, Incarnation
+from kvpoll.spec.vocabulary import POLL_NUMBERS, REPEATED, TERMINAL_POLLS, Incarnation
 
 LIVE_POLLS: Final[frozenset[str]] = frozenset(POLL_NUMBERS) - TERMINAL_POLLS
 """From these numbered polls, a room still has to come to an end."""
@@ -334,6 +335,8 @@ class TimedMonitor(Monitor, ABC):
 class RequestMonitor(Monitor):
     """Follows requests across ranks by the router's id, even where each rank counts attempts."""
 
+    _repeated: frozenset[Pair] = frozenset()
+
     def __init__(self, *arguments: Any) -> None:
         self._requests: Recent[tuple[str, Incarnation], Pair] = Recent()
         super().__init__(*arguments)
@@ -344,6 +347,11 @@ class RequestMonitor(Monitor):
             self._requests.pop((event.node, event.incarnation), None)
         else:
             self._requests.remember((event.node, event.incarnation), event.request)
+
+    def on_given_up(self, event: GivenUp) -> None:
+        """Note a request of which the router has repeated a leg. Both legs have the same id."""
+        if event.cause == REPEATED:
+            self._repeated |= {event.pair}
 
     def request_of(self, node: str, incarnation: Incarnation) -> Pair:
         """Return the router's (room, attempt) for what a rank calls ``incarnation``.

@@ -282,6 +282,9 @@ class NoStall(PatientMonitor):
         moving = self._moving.get(pair)
         if moving is None or moving.due != deadline:
             return
+        if pair in self._repeated:  # Its prefill may have served the copy instead.
+            self._exempt("leg_repeated", pair)
+            return
         if moving.lost:
             self._check_survivors(deadline, pair, moving)
             return

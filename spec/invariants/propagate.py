@@ -50,7 +50,8 @@ class Propagate(RequestMonitor, TimedMonitor):
     bootstrap server counts too while a decode rank has not found its prefill ranks, even if that
     rank has already failed.
 
-    Stopped nodes are not checked, nor is a failure that only they knew of. L1 still applies.
+    Stopped nodes are not checked, nor is a failure that only they knew of. L1 still applies. Nor is
+    a request with a repeated leg, because one of the two may fail while the other goes on.
 
     If a draining decode rejects the request, prefill gets ``failover_s`` longer. If the router then
     moves the request to another decode replica, the rejection need not reach prefill at all. If
@@ -198,6 +199,10 @@ class Propagate(RequestMonitor, TimedMonitor):
         if self._due_t.get(expected) != deadline:
             return
         pair, node = expected
+        if pair in self._repeated:
+            self._tally.exempt("leg_repeated", pair)
+            del self._due_t[expected]
+            return
         is_out_of_reach = self._is_out_of_reach(pair, node)
         is_cut_off = any(cut.hits(self._ranks(pair)) for cut in self._severing.values())
         if is_out_of_reach or is_cut_off:

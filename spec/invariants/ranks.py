@@ -107,8 +107,13 @@ class RightPeer(RequestMonitor, OutageMonitor, TimedMonitor):
         # (sglang#36029).
         epoch = max(event.incarnation.epoch, self._epochs.get(event.node, 0))
         if event.node not in waiting.prefill:
+            if pair in self._repeated:  # The router itself may have sent it there.
+                self._tally.relax("leg_repeated", pair)
+                return
             # If its own decode ranks did not send the pages, another request in the room did.
-            if self._requests and event.node not in waiting.wrong_peers:
+            # Prefill's number for a copy's pages may happen to be this request's.
+            has_copies = any(room == pair[0] for room, _ in self._repeated)
+            if (self._requests or has_copies) and event.node not in waiting.wrong_peers:
                 self._tally.relax("room_shared", pair)
                 return
             mistake: Mistake = safety.WrongRank(event.node)

@@ -20,7 +20,7 @@ from kvpoll.spec.invariants.monitor import (
     shows_prefill_first,
 )
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import DECLINED, DRAINING
+from kvpoll.spec.vocabulary import DECLINED, DRAINING, REPEATED
 
 ENDED: Final = ("Success", "Failed")
 """From these polls, a step to Retired adds no failure cause."""
@@ -36,6 +36,12 @@ REFUSALS: Final = ("prefill_lost", "room_in_use")
 
 No prefill room fails with them.
 """
+
+EPOCH_CONFLICT: Final = "epoch_conflict"
+"""Prefill refuses a decode rank with this cause too, and adds both epochs to it."""
+
+LATE_LEGS: Final = ("router_lag", "leg_delay")
+"""Under these kinds of fault, a leg is sent some time after its request's admission."""
 
 UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 """A request that meets a dead process fails with one of these causes."""
@@ -141,11 +147,16 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     A rejection that the router answers with a failover does not end the request, so the client may
     get the next cause instead.
 
+    If the router has repeated a leg, a failure may be the copy's. A success then needs only the
+    commits, and a failure any cause that has occurred.
+
     A real rank that stopped after all its KV was sent may have lost its last events, so it need not
     show a commit. Events after the response, such as a late abort, are ignored.
     """
 
     invariant = "S9"
+    _delaying: frozenset[str] = frozenset()  # the active faults of ``LATE_LEGS``
+    _late: frozenset[Pair] = frozenset()  # the unanswered requests that were admitted during one
 
     def begin(self) -> None:
         self._running: Recent[Pair, _Running] = Recent()
@@ -166,6 +177,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         if self._down and not self._down.isdisjoint((*event.prefill, *event.decode)):
             running.causes += [(event.t, cause) for cause in UNREACHABLE]
         self._running.remember(event.pair, running)
+        if self._delaying:
+            self._late |= {event.pair}
 
     def on_assigned(self, event: trace.Assigned) -> None:
         super().on_assigned(event)
@@ -238,7 +251,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             is_writing = any(writer == event.node for writer, _ in running.unplaced)
             if event.fact == "WriteFailed" and is_writing:
                 running.write_errors.add(event.node)
-        if event.fact not in PEER_FAILURES or event.cause in REFUSALS:
+        if event.fact not in PEER_FAILURES or event.cause in REFUSALS or cause == EPOCH_CONFLICT:
             self._record_cause(event.t, pair, cause)
         elif running is not None:
             self._record_peer_cause(event, running, cause)
@@ -246,7 +259,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     def _record_peer_cause(self, event: trace.Stepped, running: _Running, cause: str) -> None:
         """Count a peer's cause if the trace has no other, or if it is another attempt's."""
         pair = running.admitted.pair
-        if not running.causes:
+        if not running.causes or self._is_late_refusal(event, running, cause):
             self._tally.relax("cause_from_peer", pair)
             self._record_cause(event.t, pair, cause)
             return
@@ -257,7 +270,24 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
                 self._tally.relax("cause_of_other_attempt", pair)
             self._record_cause(event.t, pair, cause)
 
+    def _is_late_refusal(self, event: trace.Stepped, running: _Running, cause: str) -> bool:
+        """Return whether prefill's "never_opened" counts, although it is not the first cause.
+
+        The earlier ones may be a copy's. Also, prefill refuses a replica's first rank in this way
+        and its others with "room_in_use", and those answers can arrive in any order.
+        """
+        decode = running.admitted.decode
+        if cause != "never_opened" or event.node not in decode:
+            return False
+        if running.admitted.pair in self._repeated:
+            return True
+        is_sibling_refused = any(running.failed.get(node) == "room_in_use" for node in decode)
+        return is_sibling_refused and all(own == "room_in_use" for _, own in running.causes)
+
     def on_given_up(self, event: trace.GivenUp) -> None:
+        if event.cause == REPEATED:
+            super().on_given_up(event)
+            return
         self._record_cause(event.t, event.pair, event.cause)
         # A draining prefill reports this to decode as "never_opened".
         if event.cause == "endpoint_draining":
@@ -290,6 +320,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         problem = (
             self._false_success(running) if event.ok else self._false_cause(running, event.cause)
         )
+        if self._late:
+            self._late -= {event.pair}
         if problem:
             self.violate(event.t, event.node, event.pair, problem)
         elif not event.ok:
@@ -305,7 +337,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             if running.landed_despite_error(node):
                 self._tally.relax("write_landed", admitted.pair)
                 continue
-            if node in running.failed:
+            if node in running.failed and admitted.pair in self._repeated:
+                self._tally.relax("leg_repeated", admitted.pair)
+            elif node in running.failed:
                 return safety.SuccessDespiteFailure(node, running.failed[node])
             if node in admitted.decode and node not in running.committed:
                 if not self.excuse(node, admitted.t) or not running.was_sent_all(node):
@@ -323,7 +357,14 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
                 # A scheduler passes a failure on only between two of its steps.
                 if due_t + self.bounds.stall_s < event.t:
                     running.heard_t = due_t
+        if event.kind in LATE_LEGS:
+            self._delaying |= {event.fault}
         super().on_fault_began(event)
+
+    def on_fault_ended(self, event: trace.FaultEnded) -> None:
+        if event.kind in LATE_LEGS:
+            self._delaying -= {event.fault}
+        super().on_fault_ended(event)
 
     def _report_due_t(self, running: _Running) -> float:
         """Return by when the first cause must have reached the router."""
@@ -341,6 +382,12 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
                 running.met_t = math.inf  # Decode may have met only the rank's successor.
         if not causes:
             return safety.FailureWithoutCause(told)
+        if admitted.pair in self._late and _cause_name(told) not in UNREACHABLE:
+            # A late leg may have missed the downtime.
+            certain = [(t, cause) for t, cause in causes if cause not in UNREACHABLE]
+            if certain and certain != causes:
+                self._tally.relax("late_leg", admitted.pair)
+                causes[:] = certain
         first_t, first = running.first_cause()
         is_untimed = self.bounds.pulls or not running.is_relayed
         heard_at = self._report_due_t(running)
@@ -351,6 +398,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         if times := [t for t, cause in causes if cause == _cause_name(told) and t <= heard_at]:
             if min(times) > first_t + self.bounds.propagate_s:
                 self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)
+            return None
+        if admitted.pair in self._repeated and any(_cause_name(told) == each for _, each in causes):
+            self._tally.relax("leg_repeated", admitted.pair)
             return None
         return safety.LaterCauseReported(told, first)
 

@@ -17,8 +17,8 @@ from kvpoll.spec.invariants.monitor import (
     Monitor,
     Recent,
 )
-from kvpoll.spec.trace import Assigned, Healed, NodeStopped, Pair, Stepped
-from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
+from kvpoll.spec.trace import Assigned, GivenUp, Healed, NodeStopped, Pair, Stepped
+from kvpoll.spec.vocabulary import POLL_NUMBERS, REPEATED, TERMINAL_POLLS
 
 RIVALRY: Final = "RivalOpened"
 """This fact means that another request asked for a room in use.
@@ -112,10 +112,12 @@ class NoResurrection(Monitor):
     early, not late, and is no violation: R2 covers such a room.
 
     Each node remembers up to ``REMEMBERED`` cleared pairs, the last ones, and forgets them when it
-    stops. Another attempt at the same room is another pair, and is allowed.
+    stops. Another attempt at the same room is another pair, and is allowed. So is a leg that the
+    router has sent again, once the rank has no tombstone of that pair, and so cannot know it.
     """
 
     invariant = "S4"
+    _repeated_rooms: frozenset[int] = frozenset()
 
     def begin(self) -> None:
         self._cleared: defaultdict[str, Recent[Pair, None]] = defaultdict(Recent)
@@ -136,9 +138,24 @@ class NoResurrection(Monitor):
     def _check_not_cleared(self, event: Stepped) -> None:
         pair = event.incarnation.pair
         after = event.poll_after
-        if pair in self._cleared.get(event.node, ()):
-            evidence = safety.Resurrected(event.fact, after)
-            self.violate(event.t, event.node, pair, evidence)
+        if pair not in self._cleared.get(event.node, ()):
+            return
+        if pair[0] in self._repeated_rooms and not self._has_tombstone(event):
+            del self._cleared[event.node][pair]
+            self._tally.relax("leg_repeated", pair)
+        else:
+            self.violate(event.t, event.node, pair, safety.Resurrected(event.fact, after))
+
+    def _has_tombstone(self, event: Stepped) -> bool:
+        """Return whether the rank still knew the pair. A tombstone is of the room's last one."""
+        pair = event.incarnation.pair
+        last = next(other for other in reversed(self._cleared[event.node]) if other[0] == pair[0])
+        return event.poll_before != "Absent" and last == pair
+
+    def on_given_up(self, event: GivenUp) -> None:
+        """Note the room of a repeated leg. A rank that counts attempts has its own pair for it."""
+        if event.cause == REPEATED:
+            self._repeated_rooms |= {event.pair[0]}
 
     def on_healed(self, event: Healed) -> None:
         """Allow attempt numbers to be reused from now on.
@@ -150,6 +167,8 @@ class NoResurrection(Monitor):
 
     def on_assigned(self, event: Assigned) -> None:
         """Allow a cleared pair again if a rank has given its number to a new request."""
+        if event.request[0] in self._repeated_rooms:  # Prefill may have chosen another room.
+            self._repeated_rooms |= {event.incarnation.room}
         if event.incarnation.attempt < event.request[1] and self._allows_reuse:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:

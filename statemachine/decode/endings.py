@@ -60,13 +60,15 @@ class DecodeEndings(Endings):
         if entry.incarnation in self.states:
             self.ends[entry.incarnation] = End(entry.engine, self.rank.timers.clock_s())
 
-    def reject(self, entry: Entry) -> None:
-        """Record that a request has found its room in use."""
+    def reject(self, entry: Entry) -> bool:
+        """Record that a request has found its room in use. Returns whether it may send an abort."""
         own = entry.incarnation
-        if self.step_requests("LookUp", "DecodeRejected", own):
+        notifies = self.step_requests("LookUp", "DecodeRejected", own)
+        if notifies:
             self.rejected.setdefault(own.room, {})[own] = ()
             self.ends[own] = End(entry.engine, self.rank.timers.clock_s())
             self.routing.finder.find(entry)
+        return notifies
 
     def looked_up(self, own: Incarnation, routes: Sequence[PeerRank]) -> None:
         """Record a rejected request's lookup result. No routes means that it failed."""

@@ -31,7 +31,7 @@ from kvpoll.statemachine.decisions import (
 )
 from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.machine import Local
-from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
+from kvpoll.statemachine.mapping import Mapping, Sizes, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Protection, protection
 from kvpoll.statemachine.ranks.host import (
@@ -83,6 +83,9 @@ class PeerRank(NamedTuple):
     A dummy gets metadata only so that its poll can finish. It writes nothing and sends no status.
 
     protection: how the pages come back if it falls silent (``fence.py``).
+    gives_receipts: its Success counts only with a receipt (``receipts.py``).
+    sizes: those of its engine, in the topology from which the room's routes follow.
+    siblings: how many decode ranks publish to it in that topology.
     """
 
     bit: int
@@ -90,6 +93,9 @@ class PeerRank(NamedTuple):
     epoch: int
     dummy: bool
     protection: Protection = ""
+    gives_receipts: bool = False
+    sizes: Sizes | None = None
+    siblings: int = 1
 
     def addressed(self, own: Incarnation) -> Incarnation:
         """Return how a message to this rank names a room: with this rank's epoch."""
@@ -209,6 +215,7 @@ class Finder:
         asking = {entry: since for entry, since in asked.items() if self._renew_lookup(entry)}
         if status == 200:
             self._topology.add(engine)
+            self._found.pop(engine, None)
             del self._attempts[engine]
             unresolved: dict[Entry, Resolution] = {}
             self.rank.timers.spread(partial(self._resolve, unresolved), list(asking))
@@ -368,27 +375,32 @@ class Finder:
         if dp not in self._found.get(engine, ()):
             mapping = self.mapping(engine)
             known = self._endpoints.setdefault(engine, {})
-            targets = contacts(engine, self.host.plan(engine).sizes, dp, mapping)
+            sizes = self.host.plan(engine).sizes
+            targets = contacts(engine, sizes, dp, mapping)
             missing = next((node for node in targets if node not in known), None)
             if missing is not None:
                 self._ask_endpoint(entry, missing, dp, failures)
                 return
-            peers = []
-            for node, bit in targets.items():
-                is_dummy = mapping.has_dummies and NodeName.parse(node).tp != mapping.tp_ranks[0]
-                peers.append(self._route(bit, node, known[node], is_dummy))
+            peers = [
+                self._route(bit, node, known[node], mapping, sizes) for node, bit in targets.items()
+            ]
             self._found.setdefault(engine, {})[dp] = tuple(peers), self._unwritten_layers(peers)
         routes, layer_error = self._found[engine][dp]
         self._finish(entry, routes, layer_error)
 
-    def _route(self, bit: int, node: str, epoch: int, is_dummy: bool) -> PeerRank:
+    def _route(self, bit: int, node: str, epoch: int, mapping: Mapping, sizes: Sizes) -> PeerRank:
+        is_dummy = mapping.has_dummies and NodeName.parse(node).tp != mapping.tp_ranks[0]
         guard = self.host.write_guard if fences(self.host.profile) else ""
+        path = self.host.path_to(node, epoch)
         return PeerRank(
             bit=bit,
             node=node,
             epoch=epoch,
             dummy=is_dummy,
-            protection=protection(guard, self.host.path_to(node, epoch)),
+            protection=protection(guard, path),
+            gives_receipts=path.gives_receipts and self.rank.tracks_attempts and not is_dummy,
+            sizes=sizes,
+            siblings=mapping.destinations_required,
         )
 
     def _unwritten_layers(self, routes: list[PeerRank]) -> str | None:
@@ -400,10 +412,10 @@ class Finder:
             if peer is None or not peer.layers:
                 return None
             stages.setdefault(NodeName.parse(route.node).tp, []).append(peer.layers)
-        groups = self.rank.config.all_groups
-        gaps = [
-            unwritten_layers(required_layers(groups, layers), layers) for layers in stages.values()
-        ]
+        # An optional layer that one of them writes must be written by all.
+        every_stage = [stage for layers in stages.values() for stage in layers]
+        required = required_layers(self.rank.config.all_groups, every_stage)
+        gaps = [unwritten_layers(required, layers) for layers in stages.values()]
         return next(filter(None, gaps), None)
 
     def _ask_endpoint(self, entry: Entry, node: str, dp: int, failures: int) -> None:

@@ -28,10 +28,7 @@ class Claim(NamedTuple):
     node: str
 
     def collides(self, other: Claim) -> bool:
-        """Return whether the library could confuse the two.
-
-        A prefill of 0.3.0 may report no key.
-        """
+        """Return whether the library could confuse the two."""
         if not self.key or self.key != other.key or self.process == other.process:
             return False
         return any(

@@ -64,7 +64,6 @@ def next_step(
 class Facts(NamedTuple):
     """Holds what decode knows about a path before it uses it.
 
-    * repeats: prefill understands both answers. A prefill of 0.3.0 fails the request instead.
     * claim: the memory that a read may map, if any.
     * stays_mapped: the library keeps that mapping when the connection is closed.
     * leak: it keeps it until decode exits, and the operator has forbidden that. This text has the
@@ -74,7 +73,6 @@ class Facts(NamedTuple):
     * may_send: the operator allows prefill to send the KV. Otherwise the request fails.
     """
 
-    repeats: bool = True
     claim: Claim | None = None
     stays_mapped: bool = False
     leak: str = ""
@@ -160,7 +158,7 @@ class PathCheck(Generic[Samples]):
             except Silent as error:
                 self.disconnected()
                 self._silences = min(self._silences + 1, SILENCES_MAX)
-                if self._facts.repeats and self._is_patient():
+                if self._is_patient():
                     return UNCHECKED
                 return self._unread(str(error))
             except errors as error:
@@ -206,14 +204,13 @@ class PathCheck(Generic[Samples]):
 
     def _check(self, regions: Set[int], samples: Samples | None, offer: Hashable) -> str | None:
         """Check the regions if necessary. Returns None if they may be read, or else UNCHECKED."""
-        repeats = self._facts.repeats
         self._take_claim()
         is_open = self._path.open(self._is_patient())
         if not is_open or regions <= self._checked:
             return None
-        if samples is None and repeats:
+        if samples is None:
             return UNCHECKED
-        if samples is not None and self._path.differs(samples):
+        if self._path.differs(samples):
             # Prefill may have withdrawn the offer and reused its pages. Only by repeating it does
             # it show otherwise.
             if offer in self._differed:
@@ -223,12 +220,7 @@ class PathCheck(Generic[Samples]):
                 )
             put_newest(self._differed, offer, None, DIFFERENCES_MAX)
             return UNCHECKED
-        reason = (
-            "samples of prefill's memory were read back"
-            if repeats
-            else "prefill is too old to send samples"
-        )
-        self._path.on_passed(reason)
+        self._path.on_passed("samples of prefill's memory were read back")
         self._checked = self._checked.union(regions)
         self._pause_s = RETRY_S
         self._silences = 0

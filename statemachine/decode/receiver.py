@@ -1,7 +1,8 @@
 """Runs the protocol on decode: it finds routes, publishes pages, aborts, and frees pages.
 
-Its parts have one job each: ``finder`` (lookups), ``endings`` (who must still learn of a request's
-end) and ``successors`` (the search for a restarted prefill).
+Its parts have one job each: ``finder`` (lookups), ``identity`` (which request a message is about),
+``receipts`` (whose KV has arrived), ``endings`` (who must still learn of a request's end) and
+``successors`` (the search for a restarted prefill).
 """
 
 from __future__ import annotations
@@ -12,10 +13,12 @@ from functools import partial
 from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
 
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.timers import TIMERS, limiting
 from kvpoll.spec.trace import Addressed, Fenced, Pair
-from kvpoll.spec.vocabulary import AMBIGUOUS, DECLINED, DRAINING, Incarnation, Poll
+from kvpoll.spec.vocabulary import DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
+from kvpoll.statemachine.decode import identity, receipts
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
 from kvpoll.statemachine.decode.successors import Successors
@@ -24,10 +27,11 @@ from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.fence import Generations
-from kvpoll.statemachine.ranks.host import Host, PeerInstance, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
 from kvpoll.statemachine.ranks.messages import (
     Abort,
     AbortAck,
+    Answer,
     AnyMessage,
     Destination,
     Goodbye,
@@ -35,6 +39,7 @@ from kvpoll.statemachine.ranks.messages import (
     KeepAliveAck,
     Leaving,
     Metadata,
+    Publication,
     Status,
     ToDecode,
     WriteGrant,
@@ -48,20 +53,13 @@ IS_DUMMY: Final = attrgetter("dummy")
 
 AWAITS_WRITERS: Final = limiting("writers")
 
-OTHER_PROMPT: Final = (
-    "prefill has computed another prompt: two requests had one room, its answers were mixed up, "
-    "or the LoRA adapter or images differ"
-)
-"""A request fails with this if its aux row shows that the KV belongs to another prompt."""
-
-NEEDS_DIGEST: Final = (
-    "a draining decode has rejected a request in this room, and prefill cannot tell a failover "
-    "from a new request; pass attempt= to admit on both sides, "
-    "or a digest of the prompt to send(payload=) and publish(expect=)"
-)
+ANSWERS: Final = get_args(Answer)
 
 MISROUTED: Final = ("never_opened", "prefill_lost")
 """With these causes, prefill reports that a request may have been meant for another instance."""
+
+FAILED_MAX: Final = 1 << 16
+"""Most failed attempts to remember."""
 
 IDLE_CHECK_S: Final = 0.001
 """Polling interval for pages that are published once the device is done with them."""
@@ -90,9 +88,12 @@ class Receiver(Rank):
     generations: the transport's generations (``ranks/fence.py``), or None if it has none.
     ungranted: published rooms whose writers must ask first, and have not.
     in_use: pages that the device may still access, with the function that reports when it is done.
+    failed: the incarnations for which a write, or the answer to an abort, may still arrive. No
+        explored request has the number of an earlier one, so the explorer leaves this out.
     """
 
     role = "receiver"
+    FORGETTABLE: ClassVar = {"failed"}
     MESSAGES: ClassVar = get_args(ToDecode)
 
     def __init__(
@@ -108,6 +109,7 @@ class Receiver(Rank):
         self.successors = Successors(self, self.endings)
         self._taken: PageSet = set[int]() if taken is None else taken  # all pages in ``held``
         self._fences = fences(host.profile)
+        self.failed: dict[Incarnation, int] = {}
         self.is_starved = False
         guard = host.write_guard if self._fences else ""
         self.generations: Generations | None = None
@@ -150,6 +152,13 @@ class Receiver(Rank):
 
     # -- calls of the engine
 
+    def upcoming(self, number: int) -> int:
+        attempt = super().upcoming(number)
+        # A room's count can be evicted sooner than its failed attempts.
+        while self.failed and (number, attempt, self.epoch) in self.failed:
+            attempt += 1
+        return attempt
+
     def admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
         """Start a request. During a drain it fails at once, and prefill is notified as usual.
 
@@ -162,12 +171,24 @@ class Receiver(Rank):
         return entry
 
     def _open(self, entry: Entry) -> None:
-        if not self.deliver("RequestOpened", entry.incarnation):
+        own = entry.incarnation
+        # A late write or acknowledgement would pass for this request's. A tombstone rejects it too.
+        if own in self.failed and self.poll(entry) == "Absent":
+            self.reject_request(own)
+            return
+        if not self.deliver("RequestOpened", own):
             return
         if entry.rejected is None:
             self.finder.find(entry)
-        else:
-            self.endings.reject(entry)
+            return
+        may_send_abort = self.endings.reject(entry)
+        if may_send_abort:
+            self._remember_failure(own)
+
+    def _remember_failure(self, own: Incarnation) -> None:
+        evicted_room = put_newest(self.failed, own, own.room, FAILED_MAX)
+        if evicted_room is not None:
+            self.numbers.changed(evicted_room)
 
     def decline(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> None:
         """Report to prefill that this rank will not serve a request."""
@@ -248,21 +269,27 @@ class Receiver(Rank):
             self.client.pages_freed(own, pages, were_taken=False)
             reason = (
                 f"page {page} is still held by room {room} attempt {attempt}: "
-                "wait for its pages_free"
+                "wait for its pages_reusable"
             )
             self.fail(own, "page_in_use", reason)
             return
         entry.pages = self.held[own.pair] = pages
         self._taken.update(pages)
+        digest, digest_bytes = self.client.expected_digest(entry)
+        number = self.host.publication_number(self.node, own)
+        entry.publication = Publication(number, digest, digest_bytes)
         self.endings.step("SidesMet", own)
         self.client.pages_taken(entry, pages)
         rows = self.aux.reserve(own, count=min(1, self.aux.size))
-        if rows:
-            entry.row = rows[0]
-            self.client.clear_row(entry.row)
         if self.ungranted is not None and self._writers_ask(own):
             self.ungranted.add(own)
-        if self.deliver("PagesReserved", own) and self.deliver("MetadataSent", own):
+        try:
+            if rows:
+                entry.row = rows[0]
+                self.client.clear_row(entry.row)
+        finally:  # The table returns only pages that it knows of.
+            is_reserved = self.deliver("PagesReserved", own)
+        if is_reserved and self.deliver("MetadataSent", own):
             self.send_metadata(own)
 
     def _writers_ask(self, own: Incarnation) -> bool:
@@ -292,65 +319,54 @@ class Receiver(Rank):
 
     # -- messages from prefill
 
-    def receive(self, message: AnyMessage) -> None:
-        if self.stopped:
-            return
+    def identify(self, message: AnyMessage) -> Incarnation | None:
+        if not isinstance(message, ANSWERS):
+            return None
+        return identity.identify(self, self._routes_of(message.addressed), message)
+
+    def apply(self, own: Incarnation, message: AnyMessage) -> None:
         if isinstance(message, Status):
-            self.receive_status(message)
+            self.receive_status(own, message)
         elif isinstance(message, KeepAliveAck):
             # A group fails together, so one rank's answer is enough.
-            self.endings.step("SidesMet", message.addressed)
-            self.deliver("KeepAliveReceived", message.addressed)
+            self.endings.step("SidesMet", own)
+            self.deliver("KeepAliveReceived", own)
         elif isinstance(message, AbortAck):
-            self.receive_ack(message)
+            self.receive_ack(own, message)
         elif isinstance(message, WriteRequest):
-            self.receive_write_request(message)
+            self.receive_write_request(own, message)
         elif isinstance(message, Leaving):
             self.rerouted(message.node)
         elif isinstance(message, Goodbye):
             self.receive_goodbye(message)
 
-    def receive_status(self, message: Status) -> None:
+    def receive_status(self, own: Incarnation, message: Status) -> None:
         """Handle a prefill rank's report that its part of a transfer has succeeded or failed."""
-        own = message.addressed
         index = message.bit
-        outcome = message.outcome
         cause = message.cause
+        if message.reason:
+            self.host.explain(own, message.reason)
         if cause in MISROUTED and own.pair in self.entries:
             self.finder.drop(self.entries[own.pair].engine)
-        if outcome == "Success" and self._is_of_another_prompt(own, index):
-            self.host.mark(self.node, "other_prompt_refused")
-            self.deliver("AbortRequested", own, OTHER_PROMPT)
-        elif cause == AMBIGUOUS and self._lacks_digest(own):
-            self.fail(own, AMBIGUOUS, NEEDS_DIGEST)
+        problem = None
+        if message.outcome == "Success":
+            problem = receipts.check(self, self._routes_of(own), own, message)
+        if problem is not None:
+            self._refuse_kv(own, problem)
         else:
-            self.deliver("StatusReceived", own, (index, outcome, cause))
+            self.deliver("StatusReceived", own, (index, message.outcome, cause))
         if cause not in MISROUTED:
             self.endings.answered(own, index)
 
-    def _lacks_digest(self, own: Incarnation) -> bool:
-        entry = self.entries.get(own.pair)
-        return entry is not None and not self.client.compares_prompt(entry)
+    def _refuse_kv(self, own: Incarnation, problem: Problem) -> None:
+        if problem is receipts.WRONG_PROMPT:
+            self.host.mark(self.node, "other_prompt_refused")
+        else:
+            self.host.explain(own, problem.reason)
+        self.deliver("AbortRequested", own, problem.cause)
 
-    def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
-        """Return whether the rank that fills the aux row has computed another prompt.
-
-        Without attempt numbers, nothing else tells two requests with the same room apart when each
-        side has seen only one of them.
-        """
-        entry = self.entries.get(own.pair)
-        routes = self.routes.get(self.key(own))
-        if entry is None or not entry.pages or not routes or routes[0].bit != index:
-            return False
-        return (
-            not self.client.has_own_prompt(entry)
-            and entry.incarnation == own
-            and self.poll(entry) in LIVE
-        )
-
-    def receive_ack(self, message: AbortAck) -> None:
+    def receive_ack(self, own: Incarnation, message: AbortAck) -> None:
         """Handle a prefill instance's report that none of its writes to this room is running."""
-        own = message.addressed
         self.endings.answered(own, message.bit)
         routes = [route for route in self._routes_of(own) if route.bit == message.bit]
         # Prefill cannot know when decode's own reads end.
@@ -363,9 +379,8 @@ class Receiver(Rank):
                 return
         self.deliver("AbortAcknowledged", own, message.bit)
 
-    def receive_write_request(self, message: WriteRequest) -> None:
+    def receive_write_request(self, own: Incarnation, message: WriteRequest) -> None:
         """Allow a prefill rank to write. For a failed request, the abort is the only answer."""
-        own = message.addressed
         entry = self.entries.get(own.pair)
         if entry is None or entry.incarnation != own:
             return
@@ -431,6 +446,8 @@ class Receiver(Rank):
             self.endings.ended("DecodeSucceeded", self.entries[own.pair])
 
     def _failed(self, own: Incarnation) -> None:
+        if self.tracks_attempts:
+            self._remember_failure(own)
         if self.generations is not None:
             self.generations.note_failure(own)
         entry = self.entries.get(own.pair)
@@ -450,16 +467,19 @@ class Receiver(Rank):
             self._remind_dummies(own)
             return
         entry = self.entries.get(own.pair)
-        if entry is None or not entry.pages:
+        if entry is None or entry.publication is None:
             return
 
         host = self.host
-        siblings = self.finder.mapping(entry.engine).destinations_required
         generation = 0
         if self.generations is not None:
             generation = self.generations.expose(own)
         asks_first = self._writers_ask(own)
+        # A writer that has succeeded may have deleted the room, and would take this for a new one.
+        finished = room.local.arrived if self.tracks_attempts else 0
         for index, route in enumerate(self._routes_of(own)):
+            if finished & 1 << route.bit:
+                continue
             if host.wants(Addressed):
                 event = Addressed(
                     host.now, self.node, own, route.node, route.epoch, host.true_epoch(entry.engine)
@@ -471,14 +491,16 @@ class Receiver(Rank):
                 bit=self.config.tp,
                 pages=() if route.dummy else entry.pages,
                 row=entry.row if index == 0 else None,
-                siblings=siblings,
+                siblings=route.siblings,
                 generation=generation,
                 asks_first=asks_first,
                 groups=self.config.groups,
                 is_read=route.protection == "reads",
+                publication=entry.publication.number if route.gives_receipts else 0,
+                digest_bytes=entry.publication.digest_bytes if route.gives_receipts else 0,
+                writer_sizes=route.sizes if route.gives_receipts else None,
             )
-            message = Metadata(addressed=route.addressed(own), destination=destination)
-            host.send(self.node, route.node, message)
+            host.send(self.node, route.node, Metadata(route.addressed(own), destination))
 
     def _remind_dummies(self, own: Incarnation) -> None:
         """Repeat the metadata for the prefill ranks that write nothing.
@@ -488,14 +510,13 @@ class Receiver(Rank):
         """
         for route in self._routes_of(own):
             if route.dummy and not self.peers.confirm_quiet(route.node, route.epoch):
-                siblings = self.finder.mapping(engine_of(route.node)).destinations_required
                 destination = Destination(
                     node=self.node,
                     incarnation=own,
                     bit=self.config.tp,
                     pages=(),
                     row=None,
-                    siblings=siblings,
+                    siblings=route.siblings,
                     groups=self.config.groups,
                 )
                 message = Metadata(addressed=route.addressed(own), destination=destination)

@@ -296,7 +296,7 @@ class Attempts:
             rank.host.mark(rank.node, "late_message_refused")
             self.decodes.refuse(message, rank.numbers.last_cause(guards.number))
         elif action == "Withdraw":
-            self.backlog.withdraw(guards.number, message)
+            self.backlog.withdraw(message.node, message.sender)
             self.decodes.refuse(message, "room_in_use")
         elif action == "Defer":
             is_kept = self.backlog.defer(guards.number, message)

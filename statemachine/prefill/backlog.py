@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from kvpoll.statemachine.ranks.messages import Inquiry
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.ranks.messages import Abort, Inquiry, Metadata
 
 EARLY_MAX: Final = 4096
 """Most messages for later attempts that wait for their room to end."""
@@ -15,6 +17,15 @@ UNOPENED_BYTES: Final = 16_384
 """One decode rank may announce this many rooms that prefill has not admitted. A larger message
 counts as several.
 """
+
+
+def needs_quota(room: Room | None, message: Metadata | Abort) -> bool:
+    """Return whether a message counts as the announcement of a room that has no request.
+
+    The abort of a known room does not. If it were refused, it would be acknowledged, and its pages
+    written all the same.
+    """
+    return room is None or (isinstance(message, Metadata) and not room.local.owned)
 
 
 class Backlog:
@@ -54,10 +65,11 @@ class Backlog:
         self.early.setdefault(number, []).append(message)
         return True
 
-    def withdraw(self, number: int, last: Inquiry) -> None:
-        """Drop the messages that a decode rank has sent for the same attempt before ``last``."""
+    def withdraw(self, node: str, theirs: Incarnation, kind: type = object) -> None:
+        """Drop a decode rank's deferred messages about one attempt: all, or those of one kind."""
+        number = theirs.room
         for message in self.resume(number):
-            if (message.node, message.sender) != (last.node, last.sender):
+            if message.node != node or message.sender != theirs or not isinstance(message, kind):
                 self.defer(number, message)
 
     def resume(self, number: int) -> list[Inquiry]:
@@ -68,8 +80,21 @@ class Backlog:
 
     def fits_quota(self, number: int, peer: str, nbytes: int) -> bool:
         """Return whether a message fits in its peer's quota. A repeat takes nothing more."""
+        return self._excess(number, peer, nbytes) <= 0
+
+    def can_fit(self, number: int, peer: str, nbytes: int) -> bool:
+        """Return whether a message would fit once the peer's rooms that are over are evicted."""
+        excess = self._excess(number, peer, nbytes)
+        for other in self._over.get(peer, ()):
+            if excess <= 0:
+                break
+            if other != number:
+                excess -= self.announced[other][peer]
+        return excess <= 0
+
+    def _excess(self, number: int, peer: str, nbytes: int) -> int:
         paid = self.announced.get(number, {}).get(peer, 0)
-        return self._used.get(peer, 0) - paid + _units(nbytes) <= UNOPENED_MAX
+        return self._used.get(peer, 0) - paid + _units(nbytes) - UNOPENED_MAX
 
     def charge(self, number: int, peer: str, nbytes: int, now_s: float) -> None:
         """Count a message about a room that is only announced against its sender."""

@@ -100,20 +100,12 @@ class Chunks:
                     ),
                 )
 
-    def receive_write_grant(self, message: WriteGrant) -> None:
+    def receive_write_grant(self, own: Incarnation, message: WriteGrant) -> None:
         """Handle a decode rank's permission to write to its pages."""
-        own = message.addressed
-        node = message.node
-        entry = self.rank.entries.get(own.pair)
-        if entry is None or entry.incarnation != own:
-            return
+        entry = self.rank.entries[own.pair]
         asked = entry.asked or ()
-        is_from_destination = any(
-            destination.node == node and destination.incarnation == message.sender
-            for destination in self.decodes.of(own)
-        )
-        if node in asked and is_from_destination:
-            self.stop_waiting(entry, tuple([other for other in asked if other != node]))
+        if message.node in asked:
+            self.stop_waiting(entry, tuple([other for other in asked if other != message.node]))
 
     def stop_waiting(self, entry: Entry, asked: tuple[str, ...]) -> None:
         """Wait only for the grants of the ranks in ``asked``, and send if there are none."""
@@ -155,7 +147,13 @@ class Chunks:
             self._computing.pop(entry, None)
             entry.unsent.popleft()
             self._unsent_chunks -= 1
-            self._write(entry, pages, last, aux)
+            try:
+                self._write(entry, pages, last, aux)
+            except BaseException:
+                # A later chunk would complete a prompt that lacks this one.
+                self.rank.abort(entry.incarnation.pair, "internal_error")
+                self._send_computed(entry)
+                raise
         entry.unsent = None
 
     def _write(self, entry: Entry, pages: Pages, last: bool, aux: Any) -> None:
@@ -172,9 +170,12 @@ class Chunks:
             return
         entry.pages = groups.joined(entry.pages, pages) if first else pages
         self.rank.held[own.pair] = entry.pages
-        self.rank.client.pages_taken(entry, pages)
-        if not entry.chunks:
-            self.rank.deliver("PagesReserved", own)
+        try:
+            self.rank.client.pages_taken(entry, pages)
+        finally:  # The table returns only pages that it knows of.
+            if not entry.chunks:
+                self.rank.deliver("PagesReserved", own)
+        self.decodes.receipts.note_chunk(entry, targets, aux)
         entry.chunks += 1
         self.post(entry, targets, first, pages, last, aux)
 
@@ -270,16 +271,7 @@ class Chunks:
         first, pages = part
         self._writes += 1
         if last and destination.row is not None and self.rows.size:
-            write = LastChunk(
-                own=own,
-                destination=destination,
-                chunk=chunk,
-                first=first,
-                pages=pages,
-                last=last,
-                aux=aux,
-            )
-            self.rows.post(write)
+            self.rows.post(LastChunk(own, destination, chunk, first, pages, last, aux))
         else:
             self.rank.host.post(self.rows.rank, own, destination, chunk, first, pages, last, aux)
 

@@ -6,6 +6,8 @@ from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec.vocabulary import AMBIGUOUS, Incarnation, Outcome
+from kvpoll.statemachine.prefill.backlog import Backlog
+from kvpoll.statemachine.prefill.receipts import Receipts
 from kvpoll.statemachine.prefill.room_uses import USES_MAX, replica_of
 from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.host import Listing
@@ -27,6 +29,7 @@ class DecodeRanks:
     """Tracks the decode ranks of each room. The tables are keyed by ``Rank.key``.
 
     destinations: what each decode rank has published for a room.
+    receipts: what this rank has written to them.
     askers: the decode ranks that have aborted it.
     waiters: those that had no pages yet when they sent a keep-alive (``spec/endings.toml``).
     ambiguous: by room number, the replica and incarnation of each use that needs a digest.
@@ -35,10 +38,12 @@ class DecodeRanks:
     bit: the index by which they count this rank.
     """
 
-    def __init__(self, rank: Rank, bit: int) -> None:
+    def __init__(self, rank: Rank, bit: int, backlog: Backlog) -> None:
         self.rank = rank
+        self._backlog = backlog
         self.bit = bit
         self.destinations: dict[tuple[int, ...], dict[int, Destination]] = {}
+        self.receipts = Receipts(rank)
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
         self.waiters: dict[tuple[int, ...], dict[str, Incarnation]] = {}
         self.ambiguous: dict[int, tuple[tuple[str, Incarnation], ...]] = {}
@@ -81,7 +86,9 @@ class DecodeRanks:
     def forget(self, own: Incarnation) -> None:
         """Drop what is kept for a room."""
         key = self.rank.key(own)
-        self.rank.unindex(self.destinations.pop(key, {}).values(), own.room)
+        destinations = self.destinations.pop(key, {}).values()
+        self.rank.unindex(destinations, own.room)
+        self.receipts.forget(own, destinations)
         self.askers.pop(key, None)
         self.waiters.pop(key, None)
 
@@ -101,7 +108,7 @@ class DecodeRanks:
         known = self.of(own)
         for destination in known:
             if destination.pages:
-                self._report(destination.node, destination.incarnation, outcome, own)
+                self._report(destination.node, destination.incarnation, outcome, own, destination)
         if outcome != "Failed":
             return
         for node, theirs in self.waiters.get(self.rank.key(own), {}).items():
@@ -110,35 +117,51 @@ class DecodeRanks:
 
     def answer(self, own: Incarnation, outcome: Outcome, inquiry: Inquiry) -> None:
         """Action: answer a message with the outcome, unless its sender wants no pages."""
-        if not isinstance(inquiry, Metadata) or inquiry.destination.pages:
+        if not isinstance(inquiry, Metadata):
             self._report(inquiry.node, inquiry.sender, outcome, own)
+        elif inquiry.destination.pages:
+            self._report(inquiry.node, inquiry.sender, outcome, own, inquiry.destination)
 
-    def _report(self, node: str, theirs: Incarnation, outcome: Outcome, own: Incarnation) -> None:
-        rank = self.rank
-        cause = None
+    def _report(
+        self,
+        node: str,
+        theirs: Incarnation,
+        outcome: Outcome,
+        own: Incarnation,
+        destination: Destination | None = None,
+    ) -> None:
         if outcome != "Success":
-            cause = rank.host.why(own.pair, rank.cause_of(own) or self._unknown(own))
-        elif self._needs_digest(node, theirs, own):
-            cause = AMBIGUOUS
-        status = Status(addressed=theirs, bit=self.bit, outcome=outcome, cause=cause)
-        rank.host.send(rank.node, node, status)
+            self.fail(node, theirs, self._cause(own))
+            return
+        rank = self.rank
+        cause = AMBIGUOUS if self._needs_digest(node, theirs, own) else None
+        receipt = None if destination is None else self.receipts.of(own, destination)
+        rank.host.send(
+            rank.node, node, Status(theirs, self.bit, rank.node, outcome, cause, receipt)
+        )
 
     def _needs_digest(self, node: str, theirs: Incarnation, own: Incarnation) -> bool:
         if self.interrupters.get(own.room) == own.attempt:
             return True
         return own.room in self.ambiguous and (replica_of(node), theirs) in self.ambiguous[own.room]
 
-    def _unknown(self, own: Incarnation) -> str:
-        """Return the failure cause for an incarnation of which this rank has no room."""
-        if own.epoch != self.rank.epoch:
+    def _cause(self, own: Incarnation) -> str:
+        """Return why an incarnation has failed, with the reason if the host has one."""
+        rank = self.rank
+        cause = rank.cause_of(own)
+        if cause is None and own.epoch != rank.epoch:
             return "prefill_lost"
+        return rank.host.why(own.pair, cause or self._unknown(own))
+
+    def _unknown(self, own: Incarnation) -> str:
+        """Return the failure cause for an attempt of which this rank has no room."""
         room = self.rank.rooms.get(own.room)
         is_taken_over = room is not None and room.incarnation.attempt > own.attempt
         return "room_in_use" if is_taken_over else "room_lost"
 
     def fail(self, node: str, theirs: Incarnation, cause: str) -> None:
-        """Report a failure that no room of this rank has. Decode answers with an abort."""
-        status = Status(addressed=theirs, bit=self.bit, outcome="Failed", cause=cause)
+        """Report a failure, which no room of this rank need have. Decode answers with an abort."""
+        status = Status(theirs, self.bit, self.rank.node, "Failed", cause)
         self.rank.host.send(self.rank.node, node, status)
 
     def fail_all(self, own: Incarnation, cause: str) -> None:
@@ -161,7 +184,8 @@ class DecodeRanks:
 
     def acknowledge(self, node: str, theirs: Incarnation) -> None:
         """Action: report that no write of a room is running, and that none will start."""
+        self._backlog.withdraw(node, theirs, Metadata)
         # The bytes of a dropped write may still arrive, so decode has to fence them.
         if self.dropped is None or not self.dropped.has(node, theirs):
-            ack = AbortAck(addressed=theirs, bit=self.bit, sender_epoch=self.rank.epoch)
+            ack = AbortAck(theirs, self.bit, self.rank.node, sender_epoch=self.rank.epoch)
             self.rank.host.send(self.rank.node, node, ack)

@@ -32,6 +32,10 @@ class Drain:
             self.sought.add(own.room)
         else:
             self.sought.discard(own.room)
+        room = self.rank.rooms.get(own.room)
+        if room is not None:
+            # The step that is running may have added a destination, which must get no Goodbye.
+            self.rank.index(room)
         if self.registrar.state == "Left":
             watched = self.rank.peers.watched
             instances = self.decodes.instances(own)

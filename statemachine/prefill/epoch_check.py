@@ -7,63 +7,37 @@ from typing import Final
 from kvpoll.spec.node_name import NodeName
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.room_uses import replica_of
-from kvpoll.statemachine.ranks.host import Listing
-from kvpoll.statemachine.ranks.messages import Abort, Destination, Metadata
+from kvpoll.statemachine.ranks.messages import Destination, Metadata
 from kvpoll.statemachine.ranks.rank import Rank
 
 EPOCH_CONFLICT: Final = "epoch_conflict"
 
 
-def fail_on_epoch_conflict(decodes: DecodeRanks, message: Metadata) -> bool:
-    """Fail a request whose decode ranks have different epochs. Returns whether it did.
+def epoch_conflict(decodes: DecodeRanks, message: Metadata) -> str | None:
+    """Return why a decode rank is refused, if it seems to have a sibling with another epoch.
 
     Each rank would be taken for another use of the room, and wait for its siblings for ever. They
     cannot be merged: after a restart, the older one is really gone.
+
+    Two replicas that have one room can look the same. So only the newcomer fails, and the request
+    goes on. If the two are of one engine, that engine then aborts its other ranks.
     """
     rank = decodes.rank
-    destination = message.destination
+    new = message.destination
     room = rank.rooms.get(message.addressed.room)
-    if room is None or room.local.cause not in (None, EPOCH_CONFLICT):
-        return False
-    own = room.incarnation
+    if room is None or room.local.cause is not None:
+        return None
     known = decodes.destinations.get(rank.key(room.incarnation), {})
-    askers = decodes.askers.get(rank.key(own), {}) if room.local.cause else {}
-    aborted = [
-        destination._replace(node=node, incarnation=theirs, bit=bit)
-        for bit, (node, theirs) in askers.items()
-    ]
-    siblings = [
-        other for other in (*known.values(), *aborted) if _is_live_sibling(rank, other, destination)
-    ]
-    conflicting = next((other for other in siblings if other.epoch != destination.epoch), None)
-    joins_known_conflict = bool(siblings) and room.local.cause == EPOCH_CONFLICT
-    if destination.bit in known or (conflicting is None and not joins_known_conflict):
-        return False
-    rank.peers.meet(destination.node, Listing(destination.epoch))
-    is_announced = room.local.poll == "Announced" and room.local.cause is None
-    if conflicting is not None:
-        epochs = (
-            f"{conflicting.node} has epoch {conflicting.epoch}, "
-            f"{destination.node} epoch {destination.epoch}"
-        )
-        rank.host.explain(own, f"{epochs}; give all ranks of an engine the same epoch")
-    # An admitted request notifies its known destinations by itself when it fails.
-    recipients = (destination, *siblings) if is_announced else (destination,)
-    for recipient in recipients:
-        decodes.fail(recipient.node, recipient.incarnation, rank.host.why(own.pair, EPOCH_CONFLICT))
-    if is_announced:
-        # A recorded abort makes the request fail when it is admitted.
-        first = siblings[0]
-        abort = Abort(
-            addressed=own,
-            bit=first.bit,
-            node=first.node,
-            sender=first.incarnation,
-            cause=EPOCH_CONFLICT,
-        )
-        rank.deliver("PeerAborted", own, detail=(abort.bit, abort.cause), trigger=abort)
-    rank.deliver("AbortRequested", own, EPOCH_CONFLICT)
-    return True
+    if new.bit in known:
+        return None
+    for other in known.values():
+        if other.epoch != new.epoch and _is_live_sibling(rank, other, new):
+            return (
+                f"{EPOCH_CONFLICT}: {other.node} has epoch {other.epoch}, {new.node} epoch "
+                f"{new.epoch}; give all ranks of an engine the same epoch, and each request a room "
+                "of its own"
+            )
+    return None
 
 
 def _is_live_sibling(rank: Rank, known: Destination, new: Destination) -> bool:

@@ -1,4 +1,4 @@
-"""Records decode's messages on a prefill rank, and delivers each to the attempt it is about."""
+"""Applies decode's messages on a prefill rank, once ``identity.py`` has accepted them."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import groups
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.prefill.attempts import Attempts
+from kvpoll.statemachine.prefill.backlog import needs_quota
 from kvpoll.statemachine.prefill.conflict_relay import CONFLICT_CHECK_S
-from kvpoll.statemachine.prefill.epoch_check import fail_on_epoch_conflict
 from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import Abort, Destination, KeepAlive, Metadata
@@ -27,16 +27,12 @@ class Inbox:
         self.endings = endings
         self.working: set[int] = set()
 
-    def receive_metadata(self, message: Metadata) -> None:
+    def receive_metadata(self, own: Incarnation, message: Metadata) -> None:
         """Record the pages that a decode rank has published."""
         rank = self.rank
         decodes = self.decodes
         destination = message.destination
-        if destination.siblings > 1 and fail_on_epoch_conflict(decodes, message):
-            return
-        own = self._local_incarnation(message, destination.nbytes)
-        if own is None:
-            return
+        self._meet(own, message, destination.nbytes)
         key = rank.key(own)
         peer = rank.peers.meet(destination.node, Listing(destination.epoch))
         if destination.pages and (destination.groups or rank.config.groups):
@@ -45,7 +41,7 @@ class Inbox:
             )
             destination = destination._replace(pages=pages, spans=spans)
         # The step's actions read the destination, so it is stored first. It is removed again
-        # if the message turns out to be stale.
+        # if a defect's table creates no room.
         known = decodes.destinations.setdefault(key, {})
         if destination.bit in known:
             rank.unindex([known[destination.bit]], own.room)
@@ -65,15 +61,11 @@ class Inbox:
         elif room.local.poll == "Retired" and rank.tracks_attempts:
             decodes.shed(own)
 
-    def receive_abort(self, message: Abort) -> None:
-        """Apply an abort to this instance, even if decode has addressed its predecessor."""
+    def receive_abort(self, own: Incarnation, message: Abort) -> None:
+        """Record that a decode rank has given a request up."""
         rank = self.rank
         askers = self.decodes.askers
-        if message.addressed.epoch != rank.epoch:
-            message = message._replace(addressed=message.addressed._replace(epoch=rank.epoch))
-        own = self._local_incarnation(message, nbytes=0)
-        if own is None:
-            return
+        self._meet(own, message, nbytes=0)
         if message.reason:
             rank.host.explain(own, message.reason)
         key = rank.key(own)
@@ -89,15 +81,12 @@ class Inbox:
         elif room.local.poll == "Announced":
             self._announced(room, message.node, nbytes=0)
 
-    def receive_keep_alive(self, message: KeepAlive) -> None:
-        """Handle decode's report that it still wants a request. This creates no room."""
+    def receive_keep_alive(self, own: Incarnation, message: KeepAlive) -> None:
+        """Handle decode's report that it still wants a request."""
         rank = self.rank
         node = message.node
         theirs = message.sender
-        own = self.attempts.meant_by(message) if rank.renewal_s else None
-        room = rank.rooms.get(message.addressed.room)
-        if own is None or room is None or own != room.incarnation:
-            return
+        room = rank.rooms[own.room]
         rank.peers.meet(node, Listing(theirs.epoch))
         if room.local.poll == "Failed" or room.local.poll == "Retired":
             rank.deliver("KeepAliveReceived", own, detail=False, trigger=message)
@@ -161,38 +150,24 @@ class Inbox:
             )
         return problem or self.rank.host.problem(destination)
 
-    def _local_incarnation(self, message: Metadata | Abort, nbytes: int) -> Incarnation | None:
-        """Pair a message with a local incarnation. Returns None if it is refused or has to wait."""
-        rank = self.rank
-        number = message.addressed.room
-        node = message.node
-        room = rank.rooms.get(number)
-        # The abort of a known room is never refused: it would be acknowledged, and its pages
-        # written all the same.
-        is_new = room is None or (isinstance(message, Metadata) and not room.local.owned)
-        if is_new and not self._evict_until_fits(number, node, nbytes):
-            rank.host.dropped(
-                "too_many_rooms", f"{type(message).__name__} of {node} for room {number}"
-            )
-            self.decodes.refuse(message, "too_many_rooms")
-            return None
-        own = self.attempts.meant_by(message)
-        if own is not None and own in self.endings.states:
+    def _meet(self, own: Incarnation, message: Metadata | Abort, nbytes: int) -> None:
+        """Record that decode has found a request, or else make way for its announcement."""
+        if needs_quota(self.rank.rooms.get(own.room), message):
+            self._evict_until_fits(own.room, message.node, nbytes)
+        if own in self.endings.states:
             self.endings.step("SidesMet", own)
-        return own
 
     # -- rooms that the engine has not admitted
 
-    def _evict_until_fits(self, number: int, node: str, nbytes: int) -> bool:
-        """Evict a peer's ended announcements until this one fits. Returns whether it does."""
+    def _evict_until_fits(self, number: int, node: str, nbytes: int) -> None:
+        """Evict a peer's ended announcements until this one fits."""
         while not self.backlog.fits_quota(number, node, nbytes):
             oldest = self.backlog.pop_oldest_over(node)
             if oldest is None:
-                return False
+                return
             if oldest != number:
                 self.rank.host.mark(self.rank.node, "room_evicted")
                 self.rank.deliver("RoomEvicted", self.rank.rooms[oldest].incarnation)
-        return True
 
     def _announced(self, room: Room, node: str, nbytes: int) -> None:
         """Charge a room that has no request yet to the quota of the peer that announced it."""

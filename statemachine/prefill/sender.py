@@ -1,8 +1,8 @@
 """Runs the protocol on prefill: it takes the engine's calls and executes the machine's actions.
 
-Its parts have one job each: ``inbox`` (decode's messages), ``attempts`` (which attempt each is
-about), ``decode_ranks`` (the answers), ``chunks`` and ``aux_rows`` (writes), ``registration``,
-``endings`` and ``drain``.
+Its parts have one job each: ``identity`` and ``attempts`` (which request a message is about),
+``inbox`` (what it does to that request), ``decode_ranks`` (the answers), ``chunks`` and
+``aux_rows`` (writes), ``receipts`` (what they wrote), ``registration``, ``endings`` and ``drain``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from kvpoll.statemachine.prefill.chunks import SENDING, Chunks
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.drain import Drain
 from kvpoll.statemachine.prefill.endings import PrefillEndings
+from kvpoll.statemachine.prefill.identity import Identity
 from kvpoll.statemachine.prefill.inbox import Inbox
 from kvpoll.statemachine.prefill.registration import Placement, Registrar
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
@@ -56,10 +57,12 @@ class Sender(Rank):
     def __init__(self, host: Host, client: Client, config: RankConfig) -> None:
         super().__init__(host, client, config, host.machines.sender)
         self.unique_index = unique_index(config.sizes, config.pp, config.tp, config.cp)
-        self.decodes = DecodeRanks(self, self.unique_index)
+        backlog = Backlog()
+        self.decodes = DecodeRanks(self, self.unique_index, backlog)
         self.endings = PrefillEndings(self.decodes)
         self.registrar = Registrar(self, self._unregistered, self.decodes, self.endings)
-        self.attempts = Attempts(self, self.decodes, Backlog(), self.registrar)
+        self.attempts = Attempts(self, self.decodes, backlog, self.registrar)
+        self.identity = Identity(self.attempts)
         self.inbox = Inbox(self.attempts, self.endings)
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
@@ -77,7 +80,7 @@ class Sender(Rank):
         return super().kept() | {
             "room_numbers": self.numbers.size + len(numbers),
             "endings": len(self.endings.states),
-            "destinations": len(self.decodes.destinations),
+            "destinations": len(self.decodes.destinations.keys() | self.decodes.receipts.written),
             "askers": len(self.decodes.askers),
             "waiters": len(self.decodes.waiters),
             "early": self.inbox.backlog.early_count + len(self.attempts.failovers.waiting),
@@ -245,17 +248,26 @@ class Sender(Rank):
 
     # -- reports of the host
 
-    def receive(self, message: AnyMessage) -> None:
-        if self.stopped:
-            return
+    def identify(self, message: AnyMessage) -> Incarnation | None:
         if isinstance(message, Metadata):
-            self.inbox.receive_metadata(message)
+            return self.identity.of_metadata(message)
+        if isinstance(message, KeepAlive):
+            return self.identity.of_keep_alive(message)
+        if isinstance(message, Abort):
+            return self.identity.of_abort(message)
+        if isinstance(message, WriteGrant):
+            return self.identity.of_grant(message)
+        return None
+
+    def apply(self, own: Incarnation, message: AnyMessage) -> None:
+        if isinstance(message, Metadata):
+            self.inbox.receive_metadata(own, message)
         elif isinstance(message, KeepAlive):
-            self.inbox.receive_keep_alive(message)
+            self.inbox.receive_keep_alive(own, message)
         elif isinstance(message, Abort):
-            self.inbox.receive_abort(message)
+            self.inbox.receive_abort(own, message)
         elif isinstance(message, WriteGrant):
-            self.chunks.receive_write_grant(message)
+            self.chunks.receive_write_grant(own, message)
         elif isinstance(message, Goodbye):
             self.receive_goodbye(message)
 
@@ -295,7 +307,7 @@ class Sender(Rank):
         elif action == "AcknowledgeAbort":
             self.decodes.acknowledge(inquiry.node, inquiry.sender)
         else:
-            self.host.send(self.node, inquiry.node, KeepAliveAck(inquiry.sender))
+            self.host.send(self.node, inquiry.node, KeepAliveAck(inquiry.sender, self.node))
 
     def release_pages(self, own: Incarnation) -> None:
         self.client.pages_freed(own, self.held.pop(own.pair, ()), were_taken=True)
@@ -341,6 +353,9 @@ class Sender(Rank):
         self.registrar.accepted.pop(incarnation, None)
         self.inbox.backlog.refund(incarnation.room)
         self.endings.forget(incarnation)
+
+    def expect_late_messages(self, room: Room) -> None:
+        self.decodes.receipts.expect_copies(self.others(room))
 
     def may_get_late_messages(self, room: Room) -> bool:
         """After a failover, other ranks of the draining replica may yet report their rejection."""

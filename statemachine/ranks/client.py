@@ -12,6 +12,7 @@ from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.groups import PageGroup, Pages
 from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks.messages import Publication
 
 
 class RankConfig(NamedTuple):
@@ -69,9 +70,11 @@ class Entry:
     asked: the decode ranks whose grant this request waits for; None before it has asked.
     sent: with groups, how many pages of each were sent.
     extra_writes: with groups, the writes beyond one per chunk and destination.
+    publication: on decode, what the writers must confirm, once the pages are published.
     """
 
-    # These are class defaults, so a request without cache groups does not store them.
+    # These are class defaults, so a request stores only those that it uses.
+    publication: Publication | None = None
     sent: tuple[int, ...] = ()
     extra_writes = 0
 
@@ -118,6 +121,15 @@ class Client(Protocol):
 
     def clear_row(self, row: int) -> None:
         """Erase an aux row that is about to be published."""
+
+    def digest_of(self, entry: Entry, aux: Any) -> bytes:
+        """Return bytes that begin with the digest of the prompt that prefill sends, or none.
+
+        aux: what the engine has given with this chunk. Only the last chunk's result counts.
+        """
+
+    def expected_digest(self, entry: Entry) -> tuple[bytes, int]:
+        """Return the ``digest`` and ``digest_bytes`` of decode's ``Publication``."""
 
     def compares_prompt(self, entry: Entry) -> bool:
         """Return whether ``has_own_prompt`` has a digest to compare for this request."""

@@ -54,9 +54,7 @@ def protection(guard: str, path: Path) -> Protection:
             return "reads"
         if not path.may_be_mapped:
             return "generations"
-    if guard and path.can_ask:
-        return "grants"
-    return ""
+    return "grants" if guard else ""
 
 
 class Generations:

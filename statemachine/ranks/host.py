@@ -83,15 +83,15 @@ class Path(NamedTuple):
     """Holds what a decode rank's host knows of the data path from one prefill instance.
 
     may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes.
-    can_offer: prefill can offer its pages for decode to read.
-    can_ask: it can ask for a grant. An older release may be unable to do either.
+    can_offer: prefill can offer its pages, and decode can read them.
     prefers_reads: reads are cheaper, safer or asked for, although writes could be fenced.
+    gives_receipts: prefill's Success has a ``Receipt``. That of release 0.9.0 has none.
     """
 
     may_be_mapped: bool = False
     can_offer: bool = True
-    can_ask: bool = True
     prefers_reads: bool = False
+    gives_receipts: bool = True
 
 
 class Problem(NamedTuple):
@@ -114,6 +114,7 @@ class Listing(NamedTuple):
     own_name: str | None = None
     layers: tuple[int, ...] = ()
     problem: Problem | None = None
+    features: tuple[str, ...] = ()
 
     @staticmethod
     def of(listed: Listing | int) -> Listing:
@@ -127,7 +128,7 @@ class PeerInstance:
     name: what this rank calls it.
     own_name: what it calls itself in messages; an engine can be reached under several addresses.
     address: where it listens, opaque.
-    layers: those that it has registered, if any.
+    layers, features: those that it has registered, if any. Only the host reads the features.
     state: of the failure detector.
     is_replaced: it will serve nothing any more, though it may only be paused.
     has_ended: it is proven to write no more.
@@ -142,6 +143,7 @@ class PeerInstance:
         self.own_name = listing.own_name or name
         self.address = listing.address or name
         self.layers = listing.layers
+        self.features = listing.features
         self.state = Peer("Alive", listing.epoch)
         self.is_replaced = False
         self.has_ended = False
@@ -355,7 +357,7 @@ class Writes(Protocol):
 
 
 class Guard(Protocol):
-    """Keeps late bytes out of decode's pages."""
+    """Keeps late and foreign bytes out of decode's pages."""
 
     @property
     def write_guard(self) -> str:
@@ -368,6 +370,9 @@ class Guard(Protocol):
 
         It never changes.
         """
+
+    def publication_number(self, node: str, own: Incarnation) -> int:
+        """Return a positive number that no other publication of pages has, on any decode rank."""
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         """Reject all further writes to a room. Returns False if that cannot be guaranteed."""

@@ -11,10 +11,36 @@ same meaning in every message:
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 from kvpoll.spec.vocabulary import Incarnation, Outcome
 from kvpoll.statemachine.groups import PageGroup, Pages, Span
+from kvpoll.statemachine.mapping import Sizes
+
+
+class Publication(NamedTuple):
+    """Holds what decode checks each writer's ``Receipt`` against (``decode/receipts.py``).
+
+    number: tells these pages from all others that were ever published. It is never 0.
+    digest: that of the prompt. If the engine expects none, the first writer's takes its place.
+    digest_bytes: how many bytes of it the writers send; 0 if no prompt is compared.
+    """
+
+    number: int
+    digest: bytes = b""
+    digest_bytes: int = 0
+
+
+class Receipt(NamedTuple):
+    """States which prompt a prefill rank has written, and to which pages.
+
+    publication: the number of the pages to which each of its chunks has gone.
+    digest: that of the prompt; empty if the engine has given none, or decode wants none.
+    """
+
+    publication: int
+    digest: bytes = b""
 
 
 class Destination(NamedTuple):
@@ -32,6 +58,8 @@ class Destination(NamedTuple):
     spans: where the targets of each of prefill's groups are. Prefill fills this in, and sorts the
         pages by group, if either side has groups.
     is_read: decode reads what prefill offers, and prefill writes nothing.
+    publication, digest_bytes: what the ``Receipt`` must name, as in ``Publication``; 0 for none.
+    writer_sizes: the parallel sizes that decode takes prefill to have, if it wants a receipt.
     """
 
     node: str
@@ -47,6 +75,9 @@ class Destination(NamedTuple):
     groups: tuple[PageGroup, ...] = ()
     spans: tuple[Span | None, ...] = ()
     is_read: bool = False
+    publication: int = 0
+    digest_bytes: int = 0
+    writer_sizes: Sizes | None = None
 
     @property
     def epoch(self) -> int:
@@ -60,6 +91,15 @@ class Destination(NamedTuple):
         Its size is then not known.
         """
         return self.groups or (PageGroup(name="", first=0, pages=0),)
+
+    def receipt(self, digest: bytes) -> Receipt:
+        """Return the receipt of a rank that has written this prompt here."""
+        return Receipt(self.publication, digest[: self.digest_bytes])
+
+
+# The same without a Python call, since each request reads it several times.
+_EPOCH = property(attrgetter("incarnation.epoch"), doc=Destination.epoch.__doc__)
+setattr(Destination, "epoch", _EPOCH)  # noqa: B010
 
 
 class Metadata(NamedTuple):
@@ -93,6 +133,7 @@ class AbortAck(NamedTuple):
 
     addressed: Incarnation
     bit: int
+    node: str
     sender_epoch: int
 
 
@@ -104,8 +145,11 @@ class Status(NamedTuple):
 
     addressed: Incarnation
     bit: int
+    node: str
     outcome: Outcome
     cause: str | None = None
+    receipt: Receipt | None = None
+    reason: str = ""
 
 
 class KeepAlive(NamedTuple):
@@ -121,6 +165,7 @@ class KeepAliveAck(NamedTuple):
     """Prefill to decode: the request is still here."""
 
     addressed: Incarnation
+    node: str
 
 
 class WriteRequest(NamedTuple):
@@ -158,8 +203,11 @@ class Goodbye(NamedTuple):
 Inquiry = Metadata | Abort | KeepAlive
 """Prefill answers these messages."""
 
+Answer = Status | AbortAck | KeepAliveAck | WriteRequest
+"""Prefill sends these messages about a room."""
+
 ToPrefill = Inquiry | WriteGrant | Goodbye
-ToDecode = Status | AbortAck | KeepAliveAck | WriteRequest | Leaving | Goodbye
+ToDecode = Answer | Leaving | Goodbye
 Message = ToPrefill | ToDecode
 
 

@@ -93,6 +93,18 @@ class PeerTable:
         """Return this rank's names for a peer that calls itself ``own_name``."""
         return self._aliases.get(own_name) or (own_name,)
 
+    def names_of_instance(self, own_name: str, epoch: int) -> tuple[str, ...]:
+        """Return those of ``names_of`` that do not stand for another process with this epoch.
+
+        Another engine can take over an address, and have the same epoch. So none may be left.
+        """
+        names = self._aliases.get(own_name) or (own_name,)
+        for name in names:
+            peer = self.find(name, epoch)
+            if peer is not None and peer.own_name != own_name:
+                names = tuple([other for other in names if other != name])
+        return names
+
     def confirm_quiet(self, name: str, epoch: int) -> bool:
         """Try to prove that an instance writes no more, and return whether that succeeded.
 
@@ -171,6 +183,9 @@ class PeerTable:
         has_same_name = peer.own_name == (listing.own_name or name)
         if not has_same_address or not has_same_name or peer.answers_again:
             return "conflict"
+        # An instance that was heard before it was listed has registered nothing here yet.
+        peer.layers = listing.layers
+        peer.features = listing.features
         if peer.problem is not None and not peer.is_replaced:
             return "unusable"
         if peer.has_ended:
@@ -195,15 +210,8 @@ class PeerTable:
             ]
             if not displaced:
                 return None
-            peer = self.meet(
-                name,
-                Listing(
-                    epoch=epoch,
-                    address=address,
-                    own_name=displaced[0].own_name,
-                    layers=displaced[0].layers,
-                ),
-            )
+            listing = Listing(epoch=epoch, address=address, own_name=displaced[0].own_name)
+            peer = self.meet(name, listing)
         peer.address = address or peer.address
         peer.problem = None
         if peer.has_ended:
@@ -246,18 +254,22 @@ class PeerTable:
             self.rank.rerouted(name)
 
     def ended(self, name: str, epoch: int) -> None:
-        """Record that a rank, or every rank of an engine, sent Goodbye or was seen to exit."""
-        known = self.find(name, epoch)
-        if known is not None:
-            candidates = [known]
-        else:
-            former = [peer for peer in self._former.values() if is_of(peer.name, name)]
-            candidates = [*self.instances(name), *former]
-        for peer in candidates:
-            if peer.epoch == epoch and not peer.has_ended:
-                peer.has_ended = True
-                self._declare_dead(peer)
-                self._forget(peer)
+        """Record that one rank has sent Goodbye, or was seen to exit.
+
+        Its name can be that of a whole engine, which had one rank before a restart.
+        """
+        peer = self.find(name, epoch)
+        if peer is not None and not peer.has_ended:
+            peer.has_ended = True
+            self._declare_dead(peer)
+            self._forget(peer)
+
+    def engine_ended(self, engine: str, epoch: int) -> None:
+        """Record a supervisor's report that every rank of an engine has exited."""
+        for peer in (*self.instances(), *self._former.values()):
+            is_named = is_of(peer.name, engine) or is_of(peer.own_name, engine)
+            if is_named and peer.epoch == epoch:
+                self.ended(peer.name, epoch)
 
     def restored(self, name: str) -> None:
         """Record that messages to or from a peer were lost, and the link works again."""

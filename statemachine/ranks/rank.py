@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from operator import itemgetter
-from typing import ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal, final
 
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Detail, IllegalFactRaised, LoopStopped, Pair, Stepped
@@ -38,6 +38,9 @@ Trigger = Inquiry | Literal["overdue"] | None
 """Names what has caused a fact, where an action depends on it: a message that is to be answered, or
 the end of the wait for a failed request's writers.
 """
+
+DEPARTURES: Final = (Leaving, Goodbye)
+"""These messages are about their sender, and not about a room."""
 
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives to send within the shortest timeout.
@@ -74,6 +77,23 @@ class Rank(ABC):
     open_rooms: by peer, the rooms that are not Retired.
     owed_rooms: by peer, the tombstones whose end the other side may not know of.
     quarantine: None while it would be empty.
+
+    Beside its tables, a rank keeps data with these lifetimes. A message changes that of a request
+    only after ``identify`` has accepted it; see ``receive``.
+
+    * From ``admit`` to ``release``: the ``Entry``, with decode's ``Publication``.
+    * Until no write can reach them: the pages and aux rows.
+    * As long as the incarnation has its room, tombstone included (``forget``): decode's routes;
+      prefill's destinations, askers, waiters and record of what it has written; the endings of
+      both; and the quota of an announced room, unless its request comes first. A destination
+      never changes its owner or its publication.
+    * As long as any attempt has the room (``forget_number``): the former attempts with their
+      causes, the host's reason for the last failure, and prefill's uses.
+    * Until its room is free, or its wait is over: a deferred message, and a held abort.
+    * Beyond the room, within a limit on their number: the attempt numbers (``AttemptNumbers``),
+      decode's failed attempts, and prefill's closed publications and rooms with a dropped write.
+    * For each process instance of the other side: the peer table and the cached routes. Any
+      message shows that its sender is alive, so even a stale one updates the peer table.
     """
 
     role: Literal["sender", "receiver"]
@@ -284,14 +304,35 @@ class Rank(ABC):
 
     # -- facts in, actions out
 
-    @abstractmethod
+    @final
     def receive(self, message: AnyMessage) -> None:
-        """Handle a control message from another rank."""
+        """Handle a control message from another rank.
+
+        This is the only way to the handlers, so none of them sees a stale or foreign message.
+        """
+        if self.stopped:
+            return
+        if isinstance(message, DEPARTURES):
+            # A peer that has finished with our predecessor may still write to us (S1).
+            own = message.addressed if message.addressed.epoch == self.epoch else None
+        else:
+            own = self.identify(message)
+        if own is not None:
+            self.apply(own, message)
+
+    @abstractmethod
+    def identify(self, message: AnyMessage) -> Incarnation | None:
+        """Return the incarnation that a message may change, and change no request's data.
+
+        None means that the message is stale or foreign, or has to wait. It may have been answered.
+        """
+
+    @abstractmethod
+    def apply(self, own: Incarnation, message: AnyMessage) -> None:
+        """Handle a message that has been identified as being about ``own``."""
 
     def receive_goodbye(self, message: Goodbye) -> None:
         """Record that a peer has drained and will not write again."""
-        if message.addressed.epoch != self.epoch:
-            return  # The peer has finished with our predecessor, but may still write to us (S1).
         self.host.log("peer_left", peer=message.node)
         self.peers.ended(message.node, message.sender_epoch)
 
@@ -350,6 +391,7 @@ class Rank(ABC):
         poll = after.local.poll
         is_taken_over = own.attempt != before.incarnation.attempt and old_poll != "Absent"
         if is_taken_over:
+            self.expect_late_messages(before)
             self.forget(before.incarnation)
             self.former[number] = (before, *self.former.get(number, ()))[:FORMER_ATTEMPTS]
         if poll == "Absent":
@@ -436,6 +478,10 @@ class Rank(ABC):
             was_reused = is_counted_retry or self.numbers.remembers(own.room)
             if local.cause or was_reused or self.may_get_late_messages(room):
                 self.numbers.remember(own, local.cause)
+                self.expect_late_messages(room)
+
+    def expect_late_messages(self, room: Room) -> None:  # noqa: B027  (only a sender needs more)
+        """Keep what identifies the messages about an attempt that is about to be forgotten."""
 
     def may_get_late_messages(self, room: Room) -> bool:
         """Return whether a peer may still send something about a room that has succeeded."""
@@ -468,6 +514,8 @@ class Rank(ABC):
 
     def cause_of(self, incarnation: Incarnation) -> str | None:
         """Return the first failure cause of an attempt, also a former one: peers ask late (S9)."""
+        if incarnation.epoch != self.epoch and self.tracks_attempts:
+            return None
         entry = self.entries.get(incarnation.pair)
         if entry is not None and entry.rejected is not None:
             return entry.rejected

@@ -13,6 +13,7 @@ from kvpoll.sim.inputs.scenario import find, load_scenario, parse_scenario
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import labelled, load
 from kvpoll.spec.source import BadInput, Source
+from kvpoll.statemachine.prefill.identity import Identity
 
 PROTOCOL = load()
 slow = pytest.mark.slow
@@ -51,6 +52,7 @@ def explored(name, budget, defect="", only=None):
             "L11",
             marks=slow,
         ),
+        pytest.param("clock-decodes-restart", None, {"peer_died"}, "S5", marks=slow),
     ],
 )
 def test_the_reference_holds(name, budget, marks, checked):
@@ -59,6 +61,20 @@ def test_the_reference_holds(name, budget, marks, checked):
     assert not found.stopped
     assert marks <= found.marks
     assert checked not in found.unjudged
+
+
+@slow
+def test_a_prefill_that_stores_pages_before_it_identifies_them_is_caught(monkeypatch):
+    """Release 0.9.0 did that. The pages for its predecessor replaced those of a live request."""
+    of_metadata = Identity.of_metadata
+
+    def accepts_those_for_its_predecessor(identity, message):
+        is_stale = message.addressed.epoch != identity.rank.epoch
+        return message.addressed if is_stale else of_metadata(identity, message)
+
+    monkeypatch.setattr(Identity, "of_metadata", accepts_those_for_its_predecessor)
+    _, found = explored("clock-decodes-restart", None)
+    assert found.broken.keys() & {"L2", "L9"}
 
 
 AHEAD = """[attempt]

@@ -13,7 +13,6 @@ NEITHER = set()
 
 EXPECTED_PATHS = {
     "healthy": {1: READ, 2: BOTH},
-    "old prefill": {1: READ, 2: READ},
     "successor": {1: READ, 2: BOTH},
     "replicas": {1: BOTH, 2: BOTH},
     "cached successor": {1: BOTH, 2: BOTH},
@@ -54,7 +53,6 @@ def test_the_differences_of_two_withdrawn_offers_do_not_add_up():
         (PathCheck.answer, "self._is_avoided()", "False", "no link", "retried at once"),
         (PathCheck.answer, "self._is_patient()", "False", "healthy", "healthy path given up"),
         (PathCheck.answer, "self._is_patient()", "True", "no answer", "repeats for ever"),
-        (PathCheck.answer, "self._facts.repeats and ", "", "old prefill", "failed without a fault"),
         (PathCheck.answer, "self._facts.has_detour", "False", "detour", "healthy path given up"),
         (PathCheck.takes_detour, "self._is_avoided()", "False", "detour", "repeats for ever"),
         (PathCheck._unread, "self._facts.may_send", "True", "no fallback", "forbidden fallback"),
@@ -79,12 +77,11 @@ def test_the_differences_of_two_withdrawn_offers_do_not_add_up():
         ),
         (
             PathCheck._check,
-            "samples is None and repeats",
+            "samples is None",
             "False",
             "one stale region",
             "wrong bytes",
         ),
-        (PathCheck._check, " and repeats", "", "old prefill", "failed without a fault"),
         (PathCheck._check, "self._path.differs(samples)", "False", "unreported key", "wrong bytes"),
         (
             PathCheck._check,

@@ -14,6 +14,7 @@ from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.hosting.dp_table import DpTable
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks import attempt_numbers
+from kvpoll.statemachine.ranks.messages import Goodbye
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds
@@ -254,12 +255,16 @@ def test_a_request_may_succeed_by_a_write_that_prefill_has_given_up_on():
 def test_a_restarted_decode_does_not_take_the_goodbye_for_its_predecessor(monkeypatch):
     """A draining prefill has finished with the old instance, and still writes to the new one."""
 
+    receive = Rank.receive
+
     def take_any(rank, message):
-        rank.peers.ended(message.node, message.sender_epoch)
+        if isinstance(message, Goodbye):
+            message = message._replace(addressed=message.addressed._replace(epoch=rank.epoch))
+        receive(rank, message)
 
     scenario = swarm_with_failovers(880206)
     assert sim.run(scenario, adapter="vllm").holds
-    monkeypatch.setattr(Rank, "receive_goodbye", take_any)
+    monkeypatch.setattr(Rank, "receive", take_any)
     assert "S1" in sim.run(scenario, adapter="vllm").outcome.violations
 
 

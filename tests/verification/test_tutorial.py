@@ -35,5 +35,12 @@ def test_the_tutorial_goes_from_a_report_to_a_small_counterexample_and_a_picture
 
 
 def test_the_example_of_a_mechanism_leaks():
-    (text,) = blocks("mechanisms.md", "toml")
+    text, _ = blocks("mechanisms.md", "toml")
     assert [each.invariant for each in sim.run(tomllib.loads(text)).violations] == ["R1"]
+
+
+def test_the_example_of_a_repeated_leg_holds():
+    _, text = blocks("mechanisms.md", "toml")
+    result = sim.run(tomllib.loads(text))
+    assert not result.unfired
+    assert not result.violations

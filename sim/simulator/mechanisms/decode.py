@@ -109,7 +109,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     def _accept_request(self, request: Request) -> None:
         """Accept a request. One that a fault rejects is declined, so that prefill frees it."""
-        if self.stage.fire_fault("rejection", self.node):
+        if not self.still_has(request.pair) and self.stage.fire_fault("rejection", self.node):
             self.host.emit(
                 GivenUp(t=self.host.now, node=self.node, pair=request.pair, cause="declined")
             )

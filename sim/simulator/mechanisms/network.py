@@ -1,5 +1,5 @@
-"""Adds hooks, altered and malformed messages, listener threads and changing ports to the
-network.
+"""Adds hooks, altered and malformed messages, lagging links, listener threads and changing ports to
+the network.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from kvpoll.sim.hooks import Message
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.network import Network, Parcel, crosses_sides
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import engine_of
+from kvpoll.spec.trace import covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 
 
@@ -69,6 +69,15 @@ class FallibleNetwork(Network):
             message.deliver(*message.arguments)
         else:
             self.hooks_of(message.receiver).receive(message)
+
+    def _reserve_arrival(self, node: str, to: str, latency_s: float) -> float:
+        injector = self.stage.injector
+        for fault in self.stage.active("link_lag", node):
+            if covers(fault.peer, to) and fault.parameters["delay_s"]:
+                latency_s += fault.parameters["delay_s"]
+                if fault.id not in injector.acted:
+                    injector.fired(fault)
+        return super()._reserve_arrival(node, to, latency_s)
 
     def keeps_address(self, engine: str) -> bool:
         return not (self.stage.model.ephemeral_ports and NodeName.parse(engine).is_prefill)

@@ -1,4 +1,4 @@
-"""Adds hooks, retries, and late, rejected or cut legs to the router."""
+"""Adds hooks, retries, and late, repeated, rejected or cut legs to the router."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 from kvpoll.sim.hooks import RouterHooks
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Fleet, Router
+from kvpoll.sim.simulator.mechanisms.repeats import Repeats
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.spec.trace import GivenUp
 from kvpoll.spec.vocabulary import DECLINED, DRAINING
@@ -23,6 +24,7 @@ class RetryingRouter(Router):
 
     lags: the parameters of the fault ``router_lag``, for each request that it has hit.
     sent_t: when each delayed leg is sent, by its request and side.
+    repeats: the legs that the fault ``leg_repeat`` sends again.
     """
 
     def __init__(self, stage: MechanismContext, fleet: Fleet) -> None:
@@ -31,6 +33,8 @@ class RetryingRouter(Router):
         self.lags: dict[str, Mapping[str, float]] = {}
         self.sent_t: dict[tuple[str, str | None], float] = {}
         self.before_dispatch.append(self._note_lags)
+        self.repeats = Repeats(stage, fleet, super()._send)
+        self.before_dispatch.append(self.repeats.choose)
         self.hooks = stage.chains.build(
             RouterHooks,
             "R",
@@ -55,7 +59,8 @@ class RetryingRouter(Router):
             super()._send(side, request, message, command)
 
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
-        self.hooks.answered(request, side, cause)
+        if request.rid not in self.repeats.rids:
+            self.hooks.answered(request, side, cause)
 
     def is_leg_open(self, request: Request, side: str) -> bool:
         return super().is_leg_open(request, side) and self._can_cancel(request, side)
@@ -72,6 +77,7 @@ class RetryingRouter(Router):
 
     def _dispatch(self, request: Request, side: str) -> None:
         engine = self._engine(side, request)
+        self.repeats.leg_dispatched(request, side)
         reset = self.stage.fire_fault(RESET, engine)
         if reset is not None:
             self.host.after(reset.parameters["after_s"], self._reset, side, request)
@@ -98,12 +104,21 @@ class RetryingRouter(Router):
             # Prefill need not wait for so slow a router.
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
         self.sent_t[request.rid, side] = self.host.now + lag_s
-        self.host.after(lag_s, super()._send, side, request, "Request", ("open", request))
+        self.host.after(lag_s, self._send_leg, side, request)
 
     def _send_request(self, side: str, request: Request) -> None:
         """Send a leg, unless its request has ended while it was delayed."""
         if request.rid in self.active:
-            super()._send(side, request, "Request", ("open", request))
+            self._send_leg(side, request)
+
+    def _send_leg(self, side: str, request: Request) -> None:
+        """Send a leg now. If its engine has begun to drain meanwhile, trace why it is rejected."""
+        engine = self._engine(side, request)
+        is_traced = (request.rid, engine) in self.sent_to_draining
+        is_late = (request.rid, side) in self.sent_t
+        if is_late and engine in self.draining - self.held_drains and not is_traced:
+            self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
+        super()._send(side, request, "Request", ("open", request))
 
     def _send_cancel(self, request: Request, side: str, cause: str) -> None:
         command: Command = ("abort", request.rid, cause)

@@ -10,13 +10,14 @@ from typing import Any, Final
 from kvpoll.sim.hooks import Hooks, Pages
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.scheduler import Scheduler
-from kvpoll.sim.schedulers.worker import Job
+from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Job
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext, Waits
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import GivenUp, Pair, Released
 from kvpoll.spec.vocabulary import POLL_NUMBERS, Incarnation
 from kvpoll.statemachine.agreement import FAILED, Report
-from kvpoll.statemachine.ranks.host import Host
+from kvpoll.statemachine.ranks.host import Host, Request
 
 POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 
@@ -123,6 +124,34 @@ class HookedScheduler(Scheduler):
         if not self.rank.stopped:
             self.hooks.begin_turn()
         super().begin_turn()  # type: ignore[safe-super]
+
+    def _open(self, request: Request) -> None:
+        """Refuse an attempt that the engine still has, as an endpoint does before its rank."""
+        if not self.still_has(request.pair):
+            super()._open(request)  # type: ignore[misc]
+        elif self.node == self.group.names[0]:
+            side = "prefill" if NodeName.parse(self.node).is_prefill else "decode"
+            self.host.mark(self.node, "repeat_refused")
+            self.host.emit(
+                GivenUp(t=self.host.now, node=self.node, pair=request.pair, cause=ROOM_IN_USE)
+            )
+            self.host.leg_answered(self.node, request, side, ROOM_IN_USE)
+
+    def still_has(self, pair: Pair) -> bool:
+        """Return whether the engine has the request or the pages of a repeated, numbered attempt.
+
+        All ranks of a group must answer alike, so they use only what they have agreed on.
+        """
+        if pair not in self.stage.repeated or not self.engine.counts_attempts:
+            return False
+        if not self._frees_in_group:
+            return pair in self.by_pair or pair in self.kv.held
+        kept = [*self.dropped.values()]
+        if self.verdicts is not None:
+            kept += [staged.own for staged in self.verdicts.open.values()]
+        if self.blocks is not None:
+            kept += self.blocks.references
+        return pair in self.by_pair or any(own.pair == pair for own in kept)
 
     def _abort(self, job: Job, cause: str) -> None:
         self.hooks.abort(job, cause)

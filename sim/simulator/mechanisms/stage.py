@@ -30,6 +30,7 @@ class MechanismContext:
     model: the scenario's switches.
     chains, injector: the run's hooks and faults, which the cluster sets before the run starts.
     stopped_threads: the (thread, node, epoch) of each thread that a hook has ended.
+    repeated: the (room, attempt) of each request that the router has sent to some engine again.
     """
 
     chains: Chains
@@ -39,6 +40,7 @@ class MechanismContext:
         self.world = world
         self.model = model
         self.stopped_threads: set[tuple[str, str, int]] = set()
+        self.repeated: set[Pair] = set()
         self._waits: dict[str, Waits] = {}
 
     def chooses(self, decision: str, answer: str) -> bool:

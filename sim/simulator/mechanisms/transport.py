@@ -253,9 +253,9 @@ class DetailedTransport(Transport):
         if write.serial not in self._sources:
             return  # The write was given up, so these bytes had already left their source pages.
         assert isinstance(source.kv, SourceMemory)
-        copied = source.kv.copy(
-            self._sources[write.serial], write.own.pair, write.destination.incarnation.pair
-        )
+        # The writer's own KV is still wrong if decode has another prompt in that room.
+        theirs = target.tag_for(write.destination.incarnation, write.request)
+        copied = source.kv.copy(self._sources[write.serial], write.own.pair, theirs)
         paste(target.kv, source.node, write.chunk, pages, copied)
         row = write.destination.row
         if write.last and row is not None and len(pages) == len(write.pages):

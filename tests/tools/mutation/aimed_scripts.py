@@ -122,7 +122,7 @@ def lost_messages():
         values={"drain_timeout_s": 30},
         calls=[loses("D0", "Abort", until_s=1.01)],
     )
-    stray = Status(addressed=Incarnation(FIRST_ROOM, 0, 0), bit=0, outcome="Success", cause=None)
+    stray = Status(addressed=Incarnation(FIRST_ROOM, 0, 0), bit=0, node="P0", outcome="Success")
     for stage, at_s in (("its lookup", 0.0001), ("its wait for memory", 1)):
         yield Case(
             f"decode gets a stray Success during {stage}",
@@ -409,7 +409,7 @@ def _duplicates_and_successors():
         faults=[crash("P0", at_s=1, for_s=0.05)],
         calls=[
             router_cancels("D0", at_s=1.001),
-            on_rank("D0", 1.002, lambda rank: rank.peers.ended("P0", 0)),
+            on_rank("D0", 1.002, lambda rank: rank.peers.engine_ended("P0", 0)),
         ],
         host=NEW_ADDRESS,
     )

@@ -55,6 +55,7 @@ LEFT_OUT = {
     "unit/sim/campaigns/test_shrink.py": "compares minimized scenarios",
     "unit/sim/inputs/test_order.py": "tests the text of orders",
     "unit/tools/test_*.py": "tests the tools",
+    "verification/test_explore_clock.py": "compares state counts",
     "verification/test_explore_depth_first.py": "compares state counts",
     "verification/test_page_lifetime.py": "applies mutants of its own",
     "verification/test_*_guards.py": "applies mutants of its own",

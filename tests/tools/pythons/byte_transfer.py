@@ -56,7 +56,9 @@ def prefill(transport: str, address: str) -> None:
 def decode(transport: str) -> dict[str, object]:
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
-        DecodeEndpoint(Settings(LAYOUT, name="D", transport=transport)) as endpoint,
+        DecodeEndpoint(
+            Settings(LAYOUT, name="D", transport=transport, skip_checks=["prompt"])
+        ) as endpoint,
         subprocess.Popen(
             [sys.executable, "-P", sys.argv[0], transport, server.address],
             stdin=subprocess.PIPE,

@@ -22,6 +22,7 @@ from kvpoll.statemachine.mapping import map_ranks
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.prefill.sender import Sender
+from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.scheduling.verdicts import Verdicts
 from kvpoll.statemachine.states import Registry
@@ -109,8 +110,10 @@ def planted(invariant, owner, name, replacement, scenario):
 
 FOR_INVARIANTS = [
     ("identity", shipped("what was meant for another attempt is taken")),
-    ("identity", shipped("the prompt in the aux row is not compared")),
+    ("identity", shipped("the prompt is not compared")),
+    ("true-receipts", shipped("only the first writer's prompt is compared")),
     ("identity", shipped("a newcomer takes a room that is alive")),
+    ("true-receipts", shipped("all publications have the same number")),
     ("no-reopening", shipped("a room is forgotten with its tombstone")),
     ("obedience", shipped("a group reuses the pages of a dropped request at once")),
     ("obedience", shipped("pages are released twice")),
@@ -144,14 +147,21 @@ def run_of(scenario):
     return functools.partial(check_run, scenario)
 
 
+def report_one_destination(rank, kind, own, detail=None, trigger=None):
+    """Falsify the count on the way to the table. Prefill refuses a false count in a message."""
+    if kind == "DestinationRegistered":
+        detail = (detail[0], 1)
+    return Rank.deliver(rank, kind, own, detail, trigger)
+
+
 EXCLUDED = "an assumption excludes"
 
 FOR_CONCRETE_STEPS = {
     "writes": (Sender, "write_ended", twice(Sender.write_ended), run_of("happy"), EXCLUDED),
     "destinations": (
-        finder,
-        "map_ranks",
-        with_mapping(destinations_required=1),
+        Sender,
+        "deliver",
+        report_one_destination,
         run_of(TWO_DESTINATIONS),
         f"{EXCLUDED} DestinationRegistered",
     ),

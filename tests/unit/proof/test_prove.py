@@ -41,7 +41,7 @@ def test_the_reference_is_proved(adapter, capsys):
     result = json.loads(capsys.readouterr().out)
     assert result["proved"] is True
     verdicts = [found["verdict"] for table in result["tables"] for found in table["properties"]]
-    assert verdicts == ["proved"] * 40
+    assert verdicts == ["proved"] * 43
     assert result["warnings"] == []
     unreached = [row["text"] for table in result["tables"] for row in table["unreached"]]
     assert {text.split()[-1] for text in unreached} == {"ignored", "illegal"}

@@ -103,7 +103,7 @@ def test_a_run_and_a_search_give_their_evidence():
             "page 0 should hold the KV of r1 from P0, but holds page 0 of r2",
             "(attempt 0)",
         ),
-        ("room-without-digest", "written for another request in room 7", "found another request"),
+        ("room-without-digest", "holds page 0 of another request in room 7", "component P0"),
     ],
 )
 def test_tables_and_rooms_need_verbose(run: str, shown: str, recorded: str, capsys) -> None:

@@ -7,7 +7,8 @@ from support.lone_rank import OWN, PAGES, Decode, profile_with
 
 from kvpoll.spec.trace import Fenced
 from kvpoll.statemachine.decode.backoff import Backoff
-from kvpoll.statemachine.decode.receiver import OTHER_PROMPT, Receiver
+from kvpoll.statemachine.decode.receipts import OTHER_PROMPT
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import PageGroup
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks import timers
@@ -307,9 +308,10 @@ def test_a_live_request_keeps_its_generation_open():
 
 
 def test_a_fence_that_cannot_stop_a_writer_is_not_repeated_and_the_rank_is_starved():
-    decode = quarantined(
-        guard="generations", path=Path(may_be_mapped=True, can_offer=False, can_ask=False), rows=1
-    )
+    decode = exposed(guard="generations", path=Path(may_be_mapped=True, can_offer=False), rows=1)
+    decode.rank.receive(WriteRequest(addressed=OWN, node="P0", sender=OWN))
+    decode.give_up()
+    decode.wait(5.5)
     assert decode.rank.can_serve()
     finish_generation_change(decode)  # opens the new generation
     finish_generation_change(decode)  # closes the old one

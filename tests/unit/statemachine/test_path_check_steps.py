@@ -52,14 +52,10 @@ def test_a_silent_library_loses_what_was_checked():
     assert offer(check) == SEND, "the second timeout in a row ends the wait"
 
 
-@pytest.mark.parametrize(
-    ("samples", "repeats", "reason"),
-    [("samples", True, "were read back"), (None, False, "too old to send samples")],
-)
-def test_the_report_of_a_usable_path_states_whether_it_was_sampled(samples, repeats, reason):
-    check, path = check_of(repeats=repeats)
-    assert offer(check, samples) is None
-    assert reason in path.on_passed.call_args.args[0]
+def test_the_report_of_a_usable_path_states_that_it_was_sampled():
+    check, path = check_of()
+    assert offer(check, "samples") is None
+    assert "were read back" in path.on_passed.call_args.args[0]
 
 
 def test_a_cancelled_offer_checks_nothing():

@@ -36,7 +36,7 @@ def abort(node="D0", attempt=0, cause="aborted"):
 
 
 def decode_exits(prefill):
-    prefill.rank.peers.ended("D0", 0)
+    prefill.rank.peers.engine_ended("D0", 0)
 
 
 GUARDS = {
@@ -307,30 +307,19 @@ CONFLICT = "Status Failed epoch_conflict"
 
 
 @pytest.mark.parametrize(
-    ("steps", "acknowledgements", "state"),
+    ("steps", "state"),
     [
-        pytest.param([FIRST], ["D0/tp0 AbortAck"], "Announced epoch_conflict", id="announced"),
-        pytest.param([ADMIT, FIRST], [], "Failed epoch_conflict", id="admitted"),
+        pytest.param([FIRST], "Announced", id="announced"),
+        pytest.param([ADMIT, FIRST], "Bootstrapping", id="admitted"),
     ],
 )
-@pytest.mark.parametrize("last_epoch", [0, 1])
-def test_each_rank_of_a_group_with_two_epochs_is_notified_once(
-    steps, acknowledgements, state, last_epoch
-):
+def test_a_rank_with_another_epoch_is_refused_and_the_request_goes_on(steps, state):
+    """It may be of a second replica. If it is a sibling, its engine aborts the other ranks."""
     prefill = after(*steps)
-    prefill.gets_metadata("D0/tp1", epoch=1, siblings=3)
-    prefill.gets_metadata("D0/tp2", epoch=last_epoch, siblings=3)
-    conflicts = [f"D0/tp{tp} {CONFLICT}" for tp in range(3)]
-    assert sorted(prefill.take_sent()) == sorted(conflicts + acknowledgements)
+    prefill.gets_metadata("b/tp1", epoch=1, siblings=3)
+    [refusal] = prefill.take_sent()
+    assert refusal.startswith(f"b/tp1 {CONFLICT}: D0/tp0 has epoch 0, b/tp1 epoch 1")
     assert prefill.state() == state
-
-
-def test_a_conflict_that_decode_reports_reaches_the_rest_of_that_group_only():
-    prefill = after(step("gets_abort", "D0/tp0", cause="epoch_conflict"))
-    prefill.gets_metadata("D0/tp1", epoch=1)
-    prefill.gets_metadata("D0/tp1", attempt=1)
-    assert prefill.take_sent() == [f"D0/tp1 {CONFLICT}"]
-    assert prefill.state() == "Announced"
 
 
 def test_a_rank_that_aborts_after_the_success_is_no_witness_of_a_conflict():
@@ -345,11 +334,10 @@ def test_a_rank_that_aborts_after_the_success_is_no_witness_of_a_conflict():
 
 
 def test_an_epoch_conflict_is_found_between_ranks_that_are_known_already():
-    prefill = after(
-        step("gets_metadata", "D0/tp2", room=8), FIRST, step("gets_metadata", "D0/tp1", epoch=1)
-    )
-    prefill.gets_metadata("D0/tp2")
-    assert prefill.take_sent() == [f"D0/tp2 {CONFLICT}"]
+    prefill = after(step("gets_metadata", "D0/tp1", room=8, epoch=1), FIRST)
+    prefill.gets_metadata("D0/tp1", epoch=1, siblings=3)
+    [refusal] = prefill.take_sent()
+    assert refusal.startswith(f"D0/tp1 {CONFLICT}")
 
 
 @pytest.mark.parametrize(
@@ -377,7 +365,9 @@ def test_an_epoch_conflict_is_found_between_ranks_that_are_known_already():
         pytest.param([], {"node": "D0/dp1/tp1"}, id="another replica"),
         pytest.param([], {"siblings": 1}, id="a rank that needs no sibling"),
         pytest.param(
-            [step("gets_metadata", "b/tp1")], {"node": "c/tp1"}, id="its position is taken"
+            [step("gets_metadata", "b/tp1", siblings=3)],
+            {"node": "c/tp1"},
+            id="its position is taken",
         ),
     ],
 )

@@ -83,7 +83,7 @@ def test_the_abort_of_a_later_attempt_is_acknowledged_at_once_and_withdraws_its_
     rank.deliver("RequestOpened", A, 1)
     publish(rank, NEXT)
     rank.receive(messages.Abort(NEXT, 0, "D0", NEXT, "client_left"))
-    assert sent == [messages.AbortAck(NEXT, 0, 0)]
+    assert sent == [messages.AbortAck(NEXT, 0, "P0", 0)]
     assert rank.rooms[A.room].local.poll == "Bootstrapping"
     rank.deliver("AbortRequested", A, "prefill_abort")
     rank.deliver("Cleared", A)

@@ -319,7 +319,7 @@ def test_the_end_of_an_engine_covers_its_ranks_that_are_no_longer_watched():
         for epoch in (0, 1):
             decode.rank.peers.meet(name, Listing(epoch))
         decode.miss(name)
-    decode.rank.peers.ended("P0", 0)
+    decode.rank.peers.engine_ended("P0", 0)
     assert decode.unwatched[:2] == [*names]
     assert decode.rank.peers.confirm_quiet("P0/tp0", 0) is True
     assert decode.rank.peers.confirm_quiet("P1/tp0", 0) is False

@@ -229,7 +229,7 @@ def test_a_rank_that_cannot_refuse_writes_tries_again_until_it_gets_an_acknowled
     assert scene.of(Fenced) == []
     assert scene.of(Released, node="D0", pool="kv") == []
     assert scene.decode.rooms[A.room].local.lease == "Quarantined"
-    scene.decode.receive(messages.AbortAck(A, 0, 0))
+    scene.decode.receive(messages.AbortAck(A, 0, "P0", 0))
     scene.until(scene.world.now + 5.0)
     assert scene.refused == [A, A, A, A]
     assert scene.of(Released, node="D0", pool="kv")
@@ -239,7 +239,7 @@ def test_late_bytes_are_refused_even_after_an_acknowledgement() -> None:
     """A proxy could deliver them into reused pages. The acknowledgement frees them, not a fence."""
     scene = Scene(refuses=True)
     scene.expose()
-    scene.decode.receive(messages.AbortAck(A, 0, 0))
+    scene.decode.receive(messages.AbortAck(A, 0, "P0", 0))
     scene.until(scene.world.now + 1.0)
     assert scene.refused == [A]
     assert scene.of(Fenced) == []
@@ -254,7 +254,7 @@ def test_neither_the_acknowledgement_nor_the_exit_of_a_successor_frees_pages() -
     scene.world.survivors["P0"] = 0
     peers.heard("P0", 1)
     assert peers.find("P0", 0).is_replaced
-    scene.decode.receive(messages.AbortAck(A, 0, 1))
+    scene.decode.receive(messages.AbortAck(A, 0, "P0", 1))
     peers.ended("P0", 1)
     assert scene.of(Released, node="D0", pool="kv") == []
     peers.ended("P0", 0)

@@ -54,7 +54,7 @@ def test_the_end_of_an_engine_covers_only_its_ranks_of_that_epoch():
     instances = [("P0/tp0", 1), ("P0/tp1", 1), ("P0/tp2", 2), ("P1/tp0", 1)]
     for name, epoch in instances:
         peers.meet(name, Listing(epoch))
-    peers.ended("P0", 1)
+    peers.engine_ended("P0", 1)
     peers.closing("P9", 1)
     quiet = [each for each in (*instances, ("P9", 1)) if peers.confirm_quiet(*each)]
     assert quiet == [("P0/tp0", 1), ("P0/tp1", 1)]
@@ -96,14 +96,9 @@ def test_a_former_process_is_ignored_for_a_while_and_a_repeat_always():
     assert receive(epoch=2, serial=9, now_s=1 + FORMER_S) == 1
 
 
-@pytest.mark.parametrize(
-    ("guard", "can_ask", "expected"),
-    [("grants", True, "grants"), ("grants", False, ""), ("", True, "")],
-)
-def test_grants_need_a_transport_without_another_guard_and_a_peer_that_can_ask(
-    guard, can_ask, expected
-):
-    assert protection(guard, Path(False, can_ask=can_ask)) == expected
+@pytest.mark.parametrize(("guard", "expected"), [("grants", "grants"), ("", "")])
+def test_grants_need_a_transport_without_another_guard(guard, expected):
+    assert protection(guard, Path()) == expected
 
 
 @pytest.mark.parametrize(
@@ -127,7 +122,7 @@ def test_an_abort_withdraws_only_its_own_ranks_deferred_messages():
     second = Abort(own, 1, "D0/tp1", own, "aborted")
     assert backlog.defer(7, first)
     assert backlog.defer(7, second)
-    backlog.withdraw(7, first)
+    backlog.withdraw(first.node, first.sender)
     assert backlog.resume(7) == [second]
 
 

@@ -6,6 +6,7 @@ Read in this order:
 ``rooms``, ``sender`` and ``receiver``: no room is unsafe. ``rooms`` has what both sides share,
 above all the meaning of prefill's messages.
 ``progress``, ``sender_progress`` and ``receiver_progress``: no room hangs or leaks.
+``receipts``: decode accepts only its own KV.
 ``registry``, ``registration`` and ``lookup``: decode finds prefill's ranks.
 ``group`` and ``pipeline``: all ranks decide alike. ``ring`` replaces the last for SGLang's schemes.
 """
@@ -16,6 +17,7 @@ from kvpoll.proof.claims.claim import Claim
 from kvpoll.proof.claims.group import GroupClaim
 from kvpoll.proof.claims.lookup import LookupClaim
 from kvpoll.proof.claims.pipeline import PipelineClaim
+from kvpoll.proof.claims.receipts import ReceiptClaim
 from kvpoll.proof.claims.receiver import ReceiverClaim
 from kvpoll.proof.claims.receiver_progress import ReceiverProgressClaim
 from kvpoll.proof.claims.registration import RegistrationClaim
@@ -31,6 +33,7 @@ CLAIMS: Final[tuple[type[Claim], ...]] = (
     SenderProgressClaim,
     ReceiverClaim,
     ReceiverProgressClaim,
+    ReceiptClaim,
     RegistryClaim,
     RegistrationClaim,
     LookupClaim,

@@ -157,7 +157,14 @@ def _set_up_process(layout: Layout, transport: str) -> Settings:
     # With a state folder of its own, no lock file shows this process's exit to the other side.
     os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp()
     numbers = ADAPTERS["sglang"].numbers
-    return Settings(layout, transport=transport, numbers=numbers, secret=SECRET, token=TOKEN)
+    return Settings(
+        layout,
+        transport=transport,
+        numbers=numbers,
+        secret=SECRET,
+        token=TOKEN,
+        skip_checks=["prompt"],
+    )
 
 
 class Side(ABC):

@@ -73,6 +73,7 @@ class Options(NamedTuple):
             SHAPES[self.shape].layout,
             transport=self.transport or Settings.transport,
             monitored=self.is_monitored,
+            skip_checks=["prompt"],  # Each request has a room of its own, as with SGLang's side.
             trace=Path(self.trace_folder, side) if self.trace_folder else None,
             **identity,
         )
@@ -127,13 +128,13 @@ class Window:
                 self._failure = f"room {room}: {transfer.failure}"
                 self._has_ended.set()
 
-        def on_pages_free(transfer: Transfer) -> None:
+        def on_pages_reusable(transfer: Transfer) -> None:
             self.latencies_s.append(time.perf_counter() - began_s)
             if len(self.latencies_s) == self._run.requests:
                 self._has_ended.set()
             self._admit_next(slot)
 
-        self._admit(room, on_poll=on_poll, on_pages_free=on_pages_free)
+        self._admit(room, on_poll=on_poll, on_pages_reusable=on_pages_reusable)
 
 
 def main(side: str, address: str, options: Options) -> None:

@@ -23,7 +23,8 @@ LIMIT_S: Final = 60
 
 TRANSPORT_OPTIONS: Final = {
     "nixl": {"module": "nixl_cu12"},
-    "mooncake": {"allow_all_interfaces": True},  # Its stand-in does not listen at all.
+    # Its stand-in does not listen at all, and is written through as over RDMA.
+    "mooncake": {"allow_all_interfaces": True, "reads": False},
 }
 
 

@@ -78,6 +78,7 @@ class KvpollSide:
             epoch=1,
             transport="tcp",
             pool=KVPool(layout, [Region(memory.ctypes.data, memory.nbytes, keep=memory)]),
+            skip_checks=["prompt"],
             **identity,
         )
         return PrefillEndpoint(settings) if self._is_prefill else DecodeEndpoint(settings)

@@ -82,7 +82,7 @@ def _send_and_release(transfer: PrefillTransfer, poll: KVPoll) -> None:
 
 def run_decode() -> None:
     """For each input line, which is a list of ``Request``, print a ``DecodeCost``."""
-    with DecodeEndpoint(Settings(LAYOUT, name="decode")) as endpoint:
+    with DecodeEndpoint(Settings(LAYOUT, name="decode", skip_checks=["prompt"])) as endpoint:
         print_json("ready")
         for line in sys.stdin:
             latencies_s = [_receive(endpoint, Request(*fields)) for fields in json.loads(line)]
@@ -100,7 +100,7 @@ def _receive(endpoint: DecodeEndpoint, request: Request) -> float:
         sys.exit(f"room {request.room}: {transfer.failure}")
     latency_s = time.perf_counter() - began_s
     transfer.release()
-    transfer.wait_pages_free(LIMIT_S)  # The next request uses the same pages.
+    transfer.wait_pages_returned(LIMIT_S)  # The next request uses the same pages.
     return latency_s
 
 

@@ -119,6 +119,10 @@ def _install_as_mooncake(nic: Nic) -> None:
         _nic = nic
 
     sys.modules["mooncake.engine"] = SimpleNamespace(TransferEngine=TransferEngine)
+    from kvpoll.runtime.transports.mooncake.transport import MooncakeTransport
+
+    # No RDMA device is open, so kvpoll would send the KV itself.
+    setattr(MooncakeTransport, "_write_hazard", lambda _: None)  # noqa: B010
 
 
 class _MooncakeEngine:

@@ -58,7 +58,7 @@ class Side:
         if self._is_prefill:
             self._endpoint = PrefillEndpoint(Settings(LAYOUT, bootstrap=bootstrap))
         else:
-            self._endpoint = DecodeEndpoint(Settings(LAYOUT))
+            self._endpoint = DecodeEndpoint(Settings(LAYOUT, skip_checks=["prompt"]))
 
     def serve(self, rooms: range) -> None:
         """Serve these requests, and then report the number of tracked objects in this process."""

@@ -1,0 +1,30 @@
+"""Copies the package with the ranks of an earlier commit under today's simulator."""
+
+from __future__ import annotations
+
+import io
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[3]
+
+RELEASE_COMMITS: Final = {"0.9.0": "508f5cee"}
+"""The releases whose ranks have all the faults of ``runs.SIGNS``."""
+
+
+def copy_package(release: str, folder: Path) -> None:
+    """Write the package ``kvpoll`` into a folder. Raises LookupError if git lacks the release."""
+    commit = RELEASE_COMMITS[release]
+    command = ["git", "-C", str(ROOT), "archive", commit, "statemachine"]
+    archived = subprocess.run(command, capture_output=True, check=False)
+    if archived.returncode:
+        reason = archived.stderr.decode().strip()
+        raise LookupError(f"cannot read {release} ({commit}): {reason}; use a clone with history")
+    package = folder / "kvpoll"
+    left_out = shutil.ignore_patterns("__pycache__", "statemachine", "results")
+    shutil.copytree(ROOT / "src" / "kvpoll", package, ignore=left_out)
+    with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as archive:
+        archive.extractall(package, filter="data")
