@@ -36,7 +36,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help help-all demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated reductions verdicts tlc clean site
+.PHONY: help help-all demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix check-matrix matrix-sample mutants proof-mutants scripted generated identity identity-released reductions verdicts tlc clean site
 
 help:
 	@echo 'Develop:'
@@ -77,6 +77,7 @@ help-all:: help
 	@echo 'Search for bugs:'
 	@echo '  make test-long        the searches over many seeds, which CI leaves out'
 	@echo '  make generated        2,000 generated scenarios and 2,000 swarm seeds as each adapter (ARGS="--first-seed 5000")'
+	@echo '  make identity         6,000 scenarios with a room on two replicas or sent twice; identity-released has the ranks of 0.9.0'
 	@echo '  make differential     compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)'
 	@echo '  make threads          500 seeds of forced thread switches in two endpoints (THREAD_SEEDS=17:18 selects)'
 	@echo '  make delays           quick and slow tests with random thread delays (DELAY_S=0.3, OF=engines)'
@@ -178,6 +179,12 @@ scripted: $(FULL_STAMP)
 
 generated: $(FULL_STAMP)
 	@$(TOOL) tools.generated $(ARGS)
+
+identity: $(FULL_STAMP)
+	@$(TOOL) tools.identity.search $(ARGS)
+
+identity-released: $(FULL_STAMP)
+	@$(TOOL) tools.identity.search --ranks 0.9.0 $(ARGS)
 
 verdicts: $(FULL_STAMP)
 	@$(TOOL) tools.verdicts $(ARGS)

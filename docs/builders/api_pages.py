@@ -63,7 +63,8 @@ INTERNAL: Final = {
 
 OLDER_NAMES: Final = {
     "Transfer": (
-        "pages_free wait_pages_free pages_returned pages_held is_released is_finished is_over"
+        "has_returned_pages wait_pages_returned pages_returned pages_held "
+        "is_released is_finished is_over"
     )
 }
 """By class, the methods that are listed apart, because a new program should not need them."""

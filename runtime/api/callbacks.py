@@ -9,15 +9,14 @@ true.
 from __future__ import annotations
 
 import asyncio
-import functools
 import inspect
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
+from types import FunctionType
 from typing import Any, Final
 
-from kvpoll.runtime.api.settings import PAGES_FREE_VARIABLE
 from kvpoll.runtime.api.transfer_state import TransferError
 from kvpoll.runtime.hosting.device_waiter import DeviceWaiter, Wait
 
@@ -34,6 +33,11 @@ _running: set[asyncio.Task[None]] = set()  # an event loop keeps only weak refer
 
 def is_async(function: object) -> bool:
     """Return whether calling this is known to give a coroutine."""
+    # Every admit asks this, and inspect takes ten calls for a plain function.
+    if type(function) is FunctionType and not function.__dict__:
+        return bool(
+            function.__code__.co_flags & (inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR)
+        )
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
@@ -135,14 +139,3 @@ class DeviceWork:
             return self()
         except BaseException:  # the rank reports this as the transfer's failure
             return True
-
-
-@functools.cache
-def warn_of_changed_callback() -> None:
-    """Log once that ``on_pages_free`` comes where releases before 0.4.0 did not call it."""
-    _log.warning(
-        "on_pages_free is called for a transfer that took no pages. Before kvpoll 0.4.0 it was "
-        "not, so an older program may now free pages twice: run it with %s=0.3. "
-        "Otherwise use on_pages_reusable, or set that variable to 0.4 to hide this warning.",
-        PAGES_FREE_VARIABLE,
-    )

@@ -15,6 +15,12 @@ from kvpoll.statemachine.decode.receiver import Receiver
 
 NO_PAYLOAD: Final = "prefill sent no payload; pass payload= to its last send, to match expect="
 
+NEEDS_DIGEST: Final = (
+    "could get the KV of another request with its room; pass a digest of the prompt to "
+    "send(payload=) and publish(expect=). If no two requests ever have the same room and attempt, "
+    'or the engine compares prompts itself, set skip_checks=["prompt"] on decode'
+)
+
 
 class DecodeTransfer(Transfer):
     """Receives the KV of one request. See ``Transfer`` for the thread rules.
@@ -31,6 +37,8 @@ class DecodeTransfer(Transfer):
     _rank: Receiver
     _is_published = False
     _expected = b""
+    _digest_bytes = 0
+    _has_several_instances = False  # its writers have different epochs
     _unpacked: tuple[bytes, aux_row.AuxRow | None] = (b"", None)
 
     def publish(
@@ -40,24 +48,34 @@ class DecodeTransfer(Transfer):
         *,
         expect: bytes = b"",
         after: Any = None,
+        digest_bytes: int = 0,
     ) -> bool:
         """Send prefill the destination pages. Call it once, at WaitingForInput.
 
         * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is
           to send. The transfer owns them until ``pages_reusable``. It fails with "page_in_use" if
           another transfer still holds one. If the whole prompt is cached, give none: only the aux
-          data is then transferred, which needs a prefill of 0.4.0 or later.
+          data is then transferred.
         * row: ignored; the endpoint allocates the aux row.
-        * expect: a prefix that prefill's payload must have, such as a digest of the prompt.
-          Otherwise the transfer fails with "prefill has computed another prompt".
+        * expect: a prefix that the payload of every prefill rank must have, such as a digest of the
+          prompt. Otherwise the transfer fails with "prefill has computed another prompt". It is
+          required, unless ``Settings.skip_checks`` has "prompt".
         * after: an event or function, as in ``send``. Prefill gets the pages once it returns True.
           Give it if work that is queued on the device may still access them, such as the last pass
           of their previous request.
+        * digest_bytes: in place of ``expect``, for an engine that compares the prompt in ``aux()``
+          itself. That is one prefill rank's payload, and the others must begin with the same
+          ``digest_bytes`` bytes.
 
         Returns False, and takes no pages, if the transfer has failed. Raises TransferError before
-        WaitingForInput, on a second call and after ``release``; and for a duplicate page, or a page
-        outside the pool.
+        WaitingForInput, on a second call and after ``release``; for a duplicate page, or a page
+        outside the pool; without a digest; and for a ``digest_bytes`` that no payload can have, or
+        with ``expect``.
         """
+        if digest_bytes:
+            self._check_digest_bytes(digest_bytes, expect)
+        elif not expect and "prompt" not in self.endpoint.settings.skip_checks:
+            raise TransferError(f"publish: {self.rid} {NEEDS_DIGEST}")
         given = page_list(pages)
         work = self._device_work("publish", after)
         if not are_distinct(given):
@@ -78,10 +96,21 @@ class DecodeTransfer(Transfer):
                 return False
             self._is_published = True
             self._expected = expected
-        if not expected:
+            self._digest_bytes = len(expected) or digest_bytes
+        if not self._digest_bytes:
             self.endpoint.note_missing_digest(self)
         self._call_rank(self._rank.publish, given or NO_PAGES, work)
         return True
+
+    def _check_digest_bytes(self, digest_bytes: int, expect: bytes) -> None:
+        if expect:
+            raise TransferError("publish: expect is compared whole; leave digest_bytes out")
+        limit = self.endpoint.settings.layout.row_bytes - aux_row.ROW_BYTES
+        if type(digest_bytes) is not int or not 0 < digest_bytes <= limit:
+            raise TransferError(
+                f"publish: digest_bytes is {digest_bytes!r}, and a payload has at most {limit} "
+                "bytes; give the length of the digest with which it begins"
+            )
 
     def commit(self) -> None:
         """Declare that the engine decodes from the pages. Nothing can fail the transfer afterwards.
@@ -131,20 +160,16 @@ class DecodeTransfer(Transfer):
         """Return the data of prefill's stamp, for as long as ``aux`` is valid.
 
         Returns None if prefill's layout has no ``stamped``, and b"" if the stamp cannot be read.
+        Only one rank sends it, so it is also b"" if the writers belong to two instances of prefill.
         """
         row = self.aux()
-        if row is None:
+        if row is None or self._has_several_instances:
             return b""
         return aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
 
     def prefill_release(self) -> str | None:
         """Return the kvpoll release of the request's prefill, or None if it has reported none."""
         return self.endpoint.release_of(self._bootstrap)
-
-    def _frees_unreleased(self) -> bool:
-        # After a Success, the engine keeps the pages until it releases or aborts the transfer.
-        engine_keeps_pages = self._shown.poll is SUCCESS and self.given_up_as is None
-        return self._given > 0 and not engine_keeps_pages
 
     def _awaited(self, poll: KVPoll) -> str:
         if poll is BOOTSTRAPPING:

@@ -139,7 +139,7 @@ class PrefillEndpoint(Endpoint):
         # A decode that has the whole prompt cached publishes one placeholder, so that it still gets
         # the aux row. The engine is asked for no page, and the rank gets a filler in its place.
         destinations = self.rank.decodes.of(Incarnation(*pending.pair, self.epoch))
-        if any(destination.pages == NO_PAGES for destination in destinations):
+        if all(destination.pages == NO_PAGES for destination in destinations if destination.pages):
             group = self.settings.layout.outline[wanted.index(1)]
             pending.wanted = (0,) * len(wanted)
             pending.filler = (group.first,)
@@ -173,7 +173,6 @@ class PrefillEndpoint(Endpoint):
         attempt: int | None = None,
         rid: str | None = None,
         on_poll: Callable[[PrefillTransfer, KVPoll], object] | None = None,
-        on_pages_free: Callable[[PrefillTransfer], object] | None = None,
         *,
         computing: bool = False,
         prefill_dp: int | None = None,
@@ -186,7 +185,7 @@ class PrefillEndpoint(Endpoint):
         * attempt: which use of the room this is, from 0 to 2^31 - 1, if the engine counts them on
           both sides.
         * rid: the request id, for logs.
-        * on_poll, on_pages_reusable, on_pages_free: callbacks; see ``Transfer``.
+        * on_poll, on_pages_reusable: callbacks; see ``Transfer``.
         * computing: decode gets the request only after the prompt is computed, as in vLLM. The wait
           for decode then starts at ``transfer.computed()``.
         * prefill_dp: the DP rank that the router has named to both sides. If this is another one,
@@ -196,9 +195,7 @@ class PrefillEndpoint(Endpoint):
         event loop. A transfer that cannot start is Failed: "room_in_use", "bad_room",
         "endpoint_draining" or "endpoint_closed".
         """
-        transfer = PrefillTransfer(
-            self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable
-        )
+        transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_reusable)
         return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
     def suspend(self) -> None:
@@ -206,7 +203,6 @@ class PrefillEndpoint(Endpoint):
 
         For an engine that holds new requests while it replaces its KV memory. Decode then waits up
         to ``bootstrap_timeout_s`` for the successor, however many lookups that takes.
-        That needs kvpoll 0.7.0 on decode and on the bootstrap server.
         """
         self.host.lookups.is_suspended = True
         self.close()
@@ -267,7 +263,11 @@ class DecodeEndpoint(Endpoint):
         if poll is SUCCESS and isinstance(transfer, DecodeTransfer):
             transfer.pending.row = -1 if entry is None else entry.row
             if entry is not None and self.rank.config.groups:
-                transfer.absent_layers = self._absent_layers(entry.engine)
+                transfer.absent_layers = self._absent_layers(entry)
+            if entry is not None and self.settings.layout.stamped:
+                routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
+                epochs = {route.epoch for route in routes if not route.dummy}
+                transfer._has_several_instances = len(epochs) > 1
             self.host.copy_from_mirror(self.rank.held.get(pair, ()))
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
             return poll, f"{cause}: {self.host.lookups.mismatches.get(entry.engine)}"
@@ -275,9 +275,13 @@ class DecodeEndpoint(Endpoint):
             return poll, None
         return super()._prepare(transfer, poll, cause)
 
-    def _absent_layers(self, engine: str) -> frozenset[int]:
-        """Return the layers of this rank's optional groups that a prefill engine does not write."""
-        stages = {peer.layers for peer in self.rank.peers.instances(engine)}
+    def _absent_layers(self, entry: Entry) -> frozenset[int]:
+        """Return the layers of this rank's optional groups that no writer of a request has."""
+        routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
+        writers = [
+            self.rank.peers.find(route.node, route.epoch) for route in routes if not route.dummy
+        ]
+        stages = {peer.layers for peer in writers if peer is not None}
         if not stages or not all(stages):  # It has not registered its layers.
             return frozenset()
         return frozenset(self.rank.config.layers).difference(
@@ -295,7 +299,6 @@ class DecodeEndpoint(Endpoint):
         attempt: int | None = None,
         rid: str | None = None,
         on_poll: Callable[[DecodeTransfer, KVPoll], object] | None = None,
-        on_pages_free: Callable[[DecodeTransfer], object] | None = None,
         *,
         prefill_dp: int | None = None,
         on_pages_reusable: Callable[[DecodeTransfer], object] | None = None,
@@ -309,9 +312,7 @@ class DecodeEndpoint(Endpoint):
         The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid
         address, or one outside ``Settings.allowed_prefills``, fails it with "bad_address".
         """
-        transfer = DecodeTransfer(
-            self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable
-        )
+        transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_reusable)
         return self._open_towards(
             transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap)
         )
@@ -346,8 +347,7 @@ class DecodeEndpoint(Endpoint):
         a callback. Each of these steps blocks for up to ``http_timeout_s``.
 
         Raises BadInput if the server or a rank is not allowed, unreachable or not ready, or if
-        layout, transport, topology, wire version or secret do not match. Of the layout, a prefill
-        of 0.7.0 or earlier shows only page size, dtype and layers. It moves no KV;
+        layout, transport, topology, wire version or secret do not match. It moves no KV;
         ``kvpoll doctor --peer`` tests the data path.
         """
         client = BootstrapClient(self._allowed.check_server(bootstrap), self.profile)

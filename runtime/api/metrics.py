@@ -38,7 +38,7 @@ from kvpoll.runtime.transports.capabilities import WAYS
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
 from kvpoll.spec.vocabulary import DECLINED
-from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
+from kvpoll.statemachine.decode.receipts import OTHER_PROMPT
 
 MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
 """Histograms use SGLang's buckets, and two more up to the longest deadline."""
@@ -127,7 +127,7 @@ class EndpointMetrics(Collector):
     to its series of the same name.
 
     latencies_ms: the latencies of recent successful transfers, until ``metrics_export`` takes them.
-    uncompared: for each part of the weights, how many transfers were used without comparing it.
+    uncompared: for each part of the weights, how many transfers were refused, unable to compare it.
     """
 
     def __init__(self, endpoint: Measured) -> None:
@@ -193,7 +193,7 @@ class EndpointMetrics(Collector):
             kind="counter",
             name="kvpoll_uncompared_weights",
             help_text=(
-                "Transfers whose KV was used although this part of the weights could not be "
+                "Transfers that were refused because this part of the weights could not be "
                 "compared."
             ),
             label="part",

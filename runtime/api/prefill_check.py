@@ -6,14 +6,15 @@ import itertools
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import NOT_AN_ANSWER, BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, Topology
-from kvpoll.runtime.control.messages import CHECKS_FIT, FitQuery, Ping, as_command
+from kvpoll.runtime.control.messages import FitQuery, Ping, as_command
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.lookups import listing_of, plan_of
+from kvpoll.runtime.hosting.releases import QUESTION, UNREPORTED, refusal
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.source import BadInput
@@ -27,16 +28,9 @@ POLLS_A_PING: Final = 50
 """A wrong secret shows as several failed handshakes between two pings."""
 
 
-class ListedRank(NamedTuple):
-    """A prefill rank's entry on its bootstrap server. checks_fit: it answers a ``FitQuery``."""
-
-    listing: Listing
-    checks_fit: bool
-
-
 def look_up_ranks(
     client: BootstrapClient, topology: Topology, config: RankConfig, allowed: AllowedPrefills
-) -> dict[str, ListedRank]:
+) -> dict[str, Listing]:
     """Return each prefill rank that a decode rank uses, by name. Raises BadInput."""
     sizes = plan_of(topology, mla=False).sizes
     ranks = {}
@@ -45,8 +39,8 @@ def look_up_ranks(
         for place in pipeline:
             rank = _look_up(client, place, allowed)
             default_name = rank_name(client.address, sizes, place.dp, place.pp, place.tp)
-            ranks[rank.listing.own_name or default_name] = rank
-            stages.append(rank.listing.layers)
+            ranks[rank.own_name or default_name] = rank
+            stages.append(rank.layers)
         if all(stages):  # SGLang's own server lists no layers.
             problem = unwritten_layers(required_layers(config.all_groups, stages), stages)
             if problem is not None:
@@ -62,7 +56,7 @@ def _pipelines(sizes: Sizes, config: RankConfig) -> Iterator[list[Coordinate]]:
         yield [Coordinate(dp=dp, cp=0, tp=tp, pp=pp) for pp in stages]
 
 
-def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefills) -> ListedRank:
+def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefills) -> Listing:
     status, listed = ask(client, partial(BootstrapClient.endpoint, **place._asdict()))
     if status == NOT_AN_ANSWER:
         raise BadInput(f"{client.address}: {listed}")
@@ -74,20 +68,21 @@ def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefill
     listing = listing_of(listed)
     if listing.problem is not None:
         raise BadInput(f"{client.address}: {listing.problem.reason}")
-    return ListedRank(listing, checks_fit=CHECKS_FIT in (listed.features or ()))
+    return listing
 
 
 class RoundTrips:
     """Pings ranks from the endpoint's own port, so that an answer proves both directions.
 
-    Each rank that can also compares decode's layout and transport with its own.
+    Each rank also compares decode's layout and transport with its own, and reports its release.
     Only ``problem`` runs in the caller's thread, and all else in the endpoint's.
     """
 
-    def __init__(self, host: Host, ranks: dict[str, ListedRank]) -> None:
+    def __init__(self, host: Host, ranks: dict[str, Listing]) -> None:
         self._host = host
-        self._addresses = {name: str(rank.listing.address) for name, rank in ranks.items()}
-        self._awaits_fit = {name for name, rank in ranks.items() if rank.checks_fit}
+        self._addresses = {name: str(rank.address) for name, rank in ranks.items()}
+        self._awaits_fit = set(ranks)
+        self._unreported = set(ranks)
         self._heard_before: dict[str, object] = {}
         self._polls = 0
         self._problem: str | None = "this endpoint is closed, or a callback blocks its thread"
@@ -112,11 +107,12 @@ class RoundTrips:
         if self._is_over.is_set():
             return
         plane = self._host.plane
+        too_old = self._check_releases()
+        if too_old is not None:
+            self._end(too_old)
+            return
         silent = [
-            name
-            for name, address in self._addresses.items()
-            if name in self._awaits_fit
-            or plane.last_received(name, address) == self._heard_before[name]
+            name for name in self._addresses if name in self._awaits_fit or name in self._unreported
         ]
         if not silent:
             self._end(None)
@@ -125,13 +121,32 @@ class RoundTrips:
             f"the rank at {self._addresses[silent[0]]} does not answer to {plane.endpoint}; "
             "check that it is up, and the settings host and advertise of both sides"
         )
+        if silent[0] in self._unreported and self._has_answered(silent[0]):
+            self._problem = refusal("prefill", UNREPORTED)
         if self._polls % POLLS_A_PING == 0:
             for name in silent:
                 self._ping(name, self._addresses[name])
         self._polls += 1
 
+    def _has_answered(self, name: str) -> bool:
+        heard = self._host.plane.last_received(name, self._addresses[name])
+        return heard != self._heard_before[name]
+
+    def _check_releases(self) -> str | None:
+        """Take the releases that have been reported. Returns why one is refused, or None."""
+        for name in sorted(self._unreported):
+            heard = self._host.plane.last_received(name, self._addresses[name])
+            release = None if heard is None else self._host.releases.reported(name, epoch=heard[0])
+            if release is not None and self._has_answered(name):
+                self._unreported.remove(name)
+                if problem := refusal("prefill", release):
+                    return escaped(problem)
+        return None
+
     def _ping(self, name: str, address: str) -> None:
         plane = self._host.plane
+        if name in self._unreported:
+            plane.send(address, name, None, QUESTION)
         plane.send(address, name, None, Ping(0))
         if name in self._awaits_fit:
             query = FitQuery(self._host.pool.layout.to_bytes(), self._host.transport.name)
@@ -145,7 +160,7 @@ class RoundTrips:
             return
         self._awaits_fit.remove(name)
         if problem is not None:
-            self._end(escaped(problem))
+            self._end(self._check_releases() or escaped(problem))
 
     def _end(self, problem: str | None) -> None:
         self._problem = problem

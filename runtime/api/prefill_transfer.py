@@ -91,7 +91,9 @@ class PrefillTransfer(Transfer):
         * first_token: the id of the token that prefill sampled.
         * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
         * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes, and by default
-          256. If decode's row is too small for it, the transfer fails.
+          256. If decode's row is too small for it, the transfer fails. Decode compares its start
+          with ``expect``. Give that digest in the earlier stages too, or else the transfer fails
+          with "room_ambiguous".
         * optional_payload: appended to ``payload`` only if decode's row has room for both.
         * stamp: the weights that have computed the KV, which decode reads with ``stamp()``. Give it
           if and only if the layout has ``stamped``. It takes up to 192 bytes of the row.

@@ -28,7 +28,7 @@ from kvpoll.runtime.api.transfer import (
 )
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability.page_trace import PageTrace
-from kvpoll.runtime.pools.aux_row import read_row
+from kvpoll.runtime.pools.aux_row import AuxRow, Offer, read_row
 from kvpoll.runtime.pools.page_list import NO_PAGES
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
@@ -344,7 +344,7 @@ class RankClient:
                     self._move(transfer, KVPoll.Failed, "internal_error")
                     self.note_failure("internal_error", pair, transfer.rid)
                 # Return the pages that never reached the rank.
-                self._give_back(pair, transfer.pages_out - len(self.rank.held.get(pair, ())))
+                self._give_back(pair, transfer.pages_out)
             raise
 
     def finish(self, pair: Pair) -> None:
@@ -463,7 +463,11 @@ class RankClient:
 
     def _give_back(self, pair: Pair, count: int) -> None:
         transfer = self._transfers.get(pair)
-        if transfer is not None and count:
+        if transfer is None:
+            return
+        # After an exception, the pages of queued calls come back twice. Held ones must stay out.
+        count = min(count, transfer.pages_out - len(self.rank.held.get(pair, ())))
+        if count > 0:
             self._change(transfer).give_back(count)
             if transfer.pending.poll is FAILED:
                 self.log("released", pair, rid=transfer.rid, pages=count)
@@ -484,6 +488,19 @@ class RankClient:
             owner = (own.pair, None)  # A layout without aux rows has nothing to compare.
         # An endpoint does not know what the pages should hold, so it names no writers or contents.
         self.host.emit(Committed(self.host.now, self.node, own, (), None, *owner))
+
+    def digest_of(self, entry: Entry, aux: AuxRow | Offer | None) -> bytes:
+        """Return the payload of ``send``, which begins with the digest."""
+        if isinstance(aux, Offer):
+            return aux.row.payload + aux.optional
+        return b"" if aux is None else aux.payload
+
+    def expected_digest(self, entry: Entry) -> tuple[bytes, int]:
+        """Return what ``publish`` was given to compare."""
+        transfer = self._transfers.get(entry.incarnation.pair)
+        if not isinstance(transfer, DecodeTransfer):
+            return b"", 0
+        return transfer._expected, transfer._digest_bytes
 
     def compares_prompt(self, entry: Entry) -> bool:
         """Return whether ``publish`` was given a payload to expect."""

@@ -370,7 +370,7 @@ class Endpoint(RankClient, ABC):
         if self.side == "decode":
             with suppress(BadInput):  # the name of one rank is no address
                 engine = checked_address(engine)
-        self.do(self.host.saw_end, engine, epoch)
+        self.do(self.rank.peers.engine_ended, engine, epoch)
 
     def drain(self, timeout_s: float) -> bool:
         """Reject new requests, and block until the admitted ones are released and hold no pages.

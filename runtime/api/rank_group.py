@@ -87,7 +87,8 @@ class RankGroup(Generic[T]):
     * all_gather: the engine's collective. It takes this rank's message, and returns those of all
       ranks in the order of the ranks. A message can be pickled, or sent as JSON.
     * waits_for_device: "free" also waits for every ``after`` of the request, as ``pages_reusable``
-      does. Set it if you use ``after``; each must then happen even if its request fails.
+      does, so each must happen even if its request fails. With False, the engine itself has to
+      order the pages' next use behind that work.
 
     To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that
     comes too late for the step in which the request succeeds has no effect, as after ``commit``.
@@ -99,7 +100,7 @@ class RankGroup(Generic[T]):
         endpoint: _Admits[T],
         all_gather: Callable[[Reports], Sequence[Reports]],
         *,
-        waits_for_device: bool = False,
+        waits_for_device: bool = True,
     ) -> None:
         if is_async(all_gather):
             raise TransferError(
@@ -196,7 +197,7 @@ class RankGroup(Generic[T]):
 def _is_done_with_pages(transfer: Transfer, waits_for_device: bool) -> bool:
     if not transfer.is_released:
         return False
-    return transfer.pages_reusable if waits_for_device else transfer.pages_free
+    return transfer.pages_reusable if waits_for_device else transfer.has_returned_pages
 
 
 def _report(request: _Request[T], waits_for_device: bool) -> tuple[int, str | None, bool]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -35,8 +34,6 @@ class _Default(str):
 
 DEFAULT_TRANSPORT: Final = _Default("shm")
 """The default is shm on loopback, and tcp if ``host`` is reachable from other machines."""
-
-PAGES_FREE_VARIABLE: Final = "KVPOLL_ON_PAGES_FREE"
 
 
 @dataclass(frozen=True)
@@ -76,23 +73,22 @@ class Settings:
       values that this user's processes share through a file (``own_host``).
     * allowed_prefills: the addresses that decode may contact, as networks ("10.0.0.0/24"), hosts,
       domains ("*.example.com") or servers ("10.0.0.1:8998"). A request that names another fails
-      with "bad_address". The default allows all. Prefill ignores it.
+      with "bad_address". On loopback the default is loopback; elsewhere decode needs this list.
+      Prefill ignores it.
 
     Protocol and diagnostics:
     * profile: the protocol variant. Keep "reference" unless you have a reason.
     * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in
       ``_s`` are in seconds.
     * skip_checks: with "layers", decode accepts a prefill pipeline whose bootstrap server does not
-      list its layers.
+      list its layers. With "prompt", ``publish`` needs no digest. That is safe only if no two
+      requests ever have the same room and attempt, or if the engine compares prompts itself.
     * monitored: check the protocol's invariants on this rank at run time; see
       ``Endpoint.violations``.
     * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is
       used.
 
     Kept for programs written against earlier releases:
-    * on_pages_free: whether that callback comes for a transfer that took no pages. "0.4": yes,
-      after ``release``. "0.3": no. The default is the environment variable KVPOLL_ON_PAGES_FREE, or
-      else as "0.4" with one warning.
     * rules: protocol rules, which are appended to ``profile``.
     * destinations: ignored, since decode reports it.
     """
@@ -123,7 +119,6 @@ class Settings:
     destinations: int = 1
     http_port: int | None = None
     skip_checks: Sequence[str] = ()
-    on_pages_free: str = ""
     allowed_prefills: Sequence[str] | None = None
 
     def __post_init__(self) -> None:
@@ -159,7 +154,6 @@ def resolved(settings: Settings) -> Settings:
         bootstrap=bootstrap,
         name=bootstrap if server and settings.name == settings.bootstrap else settings.name,
         transport="tcp" if needs_network else settings.transport,
-        on_pages_free=_callback_release(settings),
     )
 
 
@@ -183,21 +177,14 @@ def _leads_to_loopback(host: str) -> bool:
     return False
 
 
-def _callback_release(settings: Settings) -> str:
-    """Return the release whose ``on_pages_free`` the program expects, or "" if it has not said."""
-    given = settings.on_pages_free or os.environ.get(PAGES_FREE_VARIABLE, "")
-    if given not in ("", "0.3", "0.3.0", "0.4", "0.4.0"):
-        name = "on_pages_free" if settings.on_pages_free else PAGES_FREE_VARIABLE
-        raise BadInput(
-            f'{name} is {given!r}; give "0.3" for a program written before kvpoll 0.4.0, '
-            'and else "0.4"'
-        )
-    return given[:3]
-
-
 def check(settings: Settings, side: str) -> None:
     """Raise BadInput for the first inconsistency in the settings of "prefill" or "decode"."""
-    problem = _rank_problem(settings) or _memory_problem(settings) or _name_problem(settings, side)
+    problem = (
+        _rank_problem(settings)
+        or _memory_problem(settings)
+        or _name_problem(settings, side)
+        or _prefills_problem(settings, side)
+    )
     if problem is not None:
         raise BadInput(f"{side} endpoint: {problem}")
 
@@ -258,3 +245,12 @@ def _name_problem(settings: Settings, side: str) -> str | None:
             "give one without"
         )
     return None
+
+
+def _prefills_problem(settings: Settings, side: str) -> str | None:
+    if side == "prefill" or settings.allowed_prefills is not None or is_loopback(settings.host):
+        return None
+    return (
+        f"host {settings.host} is not loopback, so a request could name any address; "
+        'set allowed_prefills to the network of your prefill servers, such as ["10.0.0.0/24"]'
+    )

@@ -121,12 +121,9 @@ class Transfer(Handled):
       a later one.
     * on_pages_reusable(transfer): called exactly once, when ``pages_reusable`` is true. Free the
       request's pages here.
-    * on_pages_free(transfer): called exactly once, when the transfer has ended and all its pages
-      are back. The engine may still be computing then. For a transfer that never took a page, see
-      ``Settings.on_pages_free``.
 
-    Neither page callback is called for pages that are in use when the endpoint closes. After
-    ``close``, the page callbacks run in the thread that calls ``release``.
+    ``on_pages_reusable`` is not called for pages that are in use when the endpoint closes. After
+    ``close``, it runs in the thread that calls ``release``.
 
     Callbacks run in the endpoint's thread and must not block. A coroutine runs as a task of the
     event loop in which ``admit`` was called. Pass callbacks to ``admit``, so that no event is
@@ -140,6 +137,8 @@ class Transfer(Handled):
     _engine_has_released = False  # the engine itself has called ``release``
     _has_reported_end = False  # ``on_poll`` has got Success or Failed
     _was_dropped = False
+    # Wakes an adapter once, when the last pages are back. The engine may still be using them.
+    _on_returned: Callable[[], object] | None = None
     _bootstrap = ""  # on decode, the address of prefill's bootstrap server
     _device: tuple[callbacks.DeviceWork, ...] = ()
 
@@ -151,11 +150,10 @@ class Transfer(Handled):
         room: int,
         attempt: int | None,
         on_poll: Callable[[Self, KVPoll], object] | None = None,
-        on_pages_free: Callable[[Self], object] | None = None,
         on_pages_reusable: Callable[[Self], object] | None = None,
     ) -> None:
         self._kept = None
-        self._loop = callbacks.loop_for(on_poll, on_pages_free, on_pages_reusable)
+        self._loop = callbacks.loop_for(on_poll, on_pages_reusable)
         self.endpoint = endpoint
         self._rank = rank  # Only the endpoint's thread may call its methods.
         self._rid = rid
@@ -164,7 +162,6 @@ class Transfer(Handled):
         self.pair = self.room, 0 if attempt is None else _as_int(attempt)
         self.pending = Pending(self.pair)
         self.on_poll: Callable[[Self, KVPoll], object] | None = on_poll
-        self.on_pages_free: Callable[[Self], object] | None = on_pages_free
         self.on_pages_reusable: Callable[[Self], object] | None = on_pages_reusable
         self.admitted_s = clock.now_s()
         self.ready_s: float | None = None
@@ -179,8 +176,7 @@ class Transfer(Handled):
         # The lock is reentrant, because a signal handler may abort while its thread is in ``send``.
         self._call_lock = threading.RLock()
         self._waiters: list[Callable[[], None]] = []
-        self._on_free_once = threading.Lock()  # taken once, and never waited for
-        self._on_reusable_once = threading.Lock()  # likewise
+        self._on_reusable_once = threading.Lock()  # taken once, and never waited for
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
@@ -248,11 +244,11 @@ class Transfer(Handled):
         return max(0, self._given - returned - filler_pages)
 
     @property
-    def pages_free(self) -> bool:
+    def has_returned_pages(self) -> bool:
         """Return whether the transport and the peer are done with the pages given so far.
 
-        It is true if none were given. The engine or its device may still use them: see
-        ``pages_reusable``.
+        It is true if none were given. The pages are not free yet, because the engine or its device
+        may still use them: see ``pages_reusable``.
         """
         return self._shown.returned == self._given
 
@@ -272,7 +268,7 @@ class Transfer(Handled):
 
     def _is_left_to_device(self) -> bool:
         """Return whether only the device could still be using the pages."""
-        return self._engine_has_released and self.pages_free
+        return self._engine_has_released and self.has_returned_pages
 
     @property
     def is_finished(self) -> bool:
@@ -292,7 +288,7 @@ class Transfer(Handled):
 
         The endpoint then forgets it.
         """
-        return self.is_finished and self.pages_free
+        return self.is_finished and self.has_returned_pages
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
         """Block until the state is one of ``polls``, Failed or Success, or ``timeout_s`` has
@@ -307,13 +303,13 @@ class Transfer(Handled):
         self._wait_for(lambda: self._shown.poll in wanted, timeout_s)
         return self._shown.poll
 
-    def wait_pages_free(self, timeout_s: float) -> bool:
-        """Block until ``pages_free``, for at most ``timeout_s`` seconds.
+    def wait_pages_returned(self, timeout_s: float) -> bool:
+        """Block until ``has_returned_pages``, for at most ``timeout_s`` seconds.
 
         Returns False on a timeout. Raises TransferError in a callback, where it would deadlock.
         """
-        self.endpoint.refuse_own_thread("wait_pages_free")
-        return self._wait_for(lambda: self.pages_free, timeout_s)
+        self.endpoint.refuse_own_thread("wait_pages_returned")
+        return self._wait_for(lambda: self.has_returned_pages, timeout_s)
 
     def wait_pages_reusable(self, timeout_s: float) -> bool:
         """Block until ``pages_reusable``, for at most ``timeout_s`` seconds. Call ``release``
@@ -353,8 +349,11 @@ class Transfer(Handled):
         return self._shown.poll
 
     async def pages_returned(self) -> None:
-        """Await ``pages_free``. A quarantine can last indefinitely, so use ``asyncio.timeout``."""
-        await self._until(lambda: self.pages_free)
+        """Await ``has_returned_pages``.
+
+        A quarantine can last indefinitely, so use ``asyncio.timeout``.
+        """
+        await self._until(lambda: self.has_returned_pages)
 
     async def until_pages_reusable(self) -> None:
         """Await ``pages_reusable``. Call ``release`` first.
@@ -446,7 +445,7 @@ class Transfer(Handled):
         """Count pages as the transfer's. Returns False if it has failed. Raises TransferError.
 
         The caller holds the lock. The endpoint's thread never waits for that lock: it sees
-        ``_is_giving``, and leaves ``on_pages_free`` for later.
+        ``_is_giving``, and leaves the callbacks for later.
 
         what: the name of the engine's call, for errors.
         filler: a page that the rank needs in place of an empty list, if any.
@@ -490,12 +489,7 @@ class Transfer(Handled):
         if self._was_dropped or sys.is_finalizing():
             return
         is_poll_due = self.on_poll is not None and not self._has_reported_end
-        is_free_due = (
-            self.on_pages_free is not None
-            and self._frees_unreleased()
-            and not self._on_free_once.locked()
-        )
-        if is_poll_due or is_free_due or self.endpoint.is_closed or not self.endpoint.is_running():
+        if is_poll_due or self.endpoint.is_closed or not self.endpoint.is_running():
             return
         self._was_dropped = True
         self.endpoint.note_dropped(self)
@@ -505,10 +499,6 @@ class Transfer(Handled):
         )
         _log.warning("%s", text)
         warnings.warn(text, ResourceWarning, stacklevel=3)
-
-    def _frees_unreleased(self) -> bool:
-        """Return whether ``on_pages_free`` can come before ``release``."""
-        return self._given > 0
 
     # -- from the endpoint
 
@@ -591,8 +581,10 @@ class Transfer(Handled):
         has_ended = shown.poll in ENDED or shown.is_finished
         if not has_ended or self._is_giving or shown.returned != self._given:
             return
-        if self.on_pages_free is not None:
-            self._call_on_pages_free(had_pages=shown.returned > 0)
+        if self._on_returned is not None and (shown.returned or self._engine_has_released):
+            on_returned = self._on_returned
+            self._on_returned = None
+            self._run_callback(on_returned)
         if self.on_pages_reusable is None or not self._engine_has_released:
             return
         if not shown.is_finished and self.endpoint.is_running():
@@ -600,20 +592,6 @@ class Transfer(Handled):
         is_first = self._on_reusable_once.acquire(blocking=False)
         if is_first:
             self._call_back_when_reusable(0.0)
-
-    def _call_on_pages_free(self, had_pages: bool) -> None:
-        # Before the engine gives pages, it may be allocating or computing them. Only ``release``
-        # shows that it is done.
-        if not had_pages and not self._engine_has_released:
-            return
-        is_first = self._on_free_once.acquire(blocking=False)
-        if not is_first:
-            return
-        expected_release = self.endpoint.settings.on_pages_free
-        if not had_pages and not expected_release:
-            callbacks.warn_of_changed_callback()
-        if had_pages or expected_release != "0.3":
-            self._run_callback(self.on_pages_free, self._for_engine())
 
     def _call_back_when_reusable(self, waited_s: float) -> None:
         if self.pages_reusable:

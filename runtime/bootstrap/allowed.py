@@ -14,6 +14,11 @@ from typing import Final
 from kvpoll.runtime.system.addresses import WILDCARDS, Address, parse_address, parse_host
 from kvpoll.spec.source import BadInput
 
+EVERY_ADDRESS: Final = "*"
+
+THIS_HOST: Final = ("127.0.0.0/8", "::1", "localhost", "0.0.0.0/32", "::/128")
+"""A decode on loopback allows these by default. A connection to a wildcard address stays here."""
+
 _LIKE_IPV4: Final = re.compile(r"[0-9]+\.[0-9x._-]*")
 
 _WIDEST_PRIVATE_PREFIX: Final = {4: 8, 6: 7}
@@ -26,26 +31,23 @@ _log = logging.getLogger("kvpoll.runtime")
 class AllowedPrefills:
     """Decides which bootstrap servers and prefill ranks may be contacted.
 
-    entries: networks, hosts, patterns such as ``*.example.com``, and servers as HOST:PORT. None
-        allows every address.
+    entries: networks, hosts, patterns such as ``*.example.com``, servers as HOST:PORT, and ``*``
+        for every address. None stands for ``THIS_HOST``.
 
     Raises BadInput for anything else.
     """
 
     def __init__(self, entries: Sequence[str] | None = None) -> None:
-        self._allows_all = entries is None
+        self._allows_all = False
         self._networks: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = []
         self._suffixes: list[str] = []
         self._names: set[str] = set()
         self._servers: set[Address] = set()
         self._doubts: dict[str, str] = {}
         if entries is None:
-            return
+            entries = THIS_HOST
         if not isinstance(entries, list | tuple) or not entries:
-            raise BadInput(
-                f'allowed_prefills is {entries!r}; give a list such as ["10.0.0.0/24"], '
-                "or leave it out to allow every address"
-            )
+            raise BadInput(f'allowed_prefills is {entries!r}; give a list such as ["10.0.0.0/24"]')
         for entry in entries:
             try:
                 self._doubts[entry] = self._add(entry)
@@ -59,6 +61,9 @@ class AllowedPrefills:
         """Add an entry. Returns why it is probably a mistake, or ""."""
         if not isinstance(entry, str):
             raise ValueError("not a string")
+        if entry == EVERY_ADDRESS:
+            self._allows_all = True
+            return ""
         if entry.startswith("*."):
             domain = parse_host(entry.removeprefix("*."))
             self._suffixes.append(f".{domain}")

@@ -15,7 +15,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, Self
 
@@ -38,6 +38,7 @@ from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.runtime.system.logs import is_due
 from kvpoll.spec.limit_scale import how_to_raise, scale
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.source import BadInput
 
 ANSWER_BYTES_MAX: Final = 128 << 10
 ANSWER_BYTES_A_ROOM: Final = 64
@@ -186,7 +187,7 @@ class BootstrapClient:
         try:
             return Reply(200, {_key(text): rank for text, rank in reply.body.items()})
         except ValueError as error:
-            return _no_answer(error)
+            return self._no_answer(error)
 
     async def _ask(
         self,
@@ -217,16 +218,38 @@ class BootstrapClient:
                 body = await _read(response, bytes_max * scale())
             epoch = self._read_headers(response)
             if response.status != 200 and (response.status, path) != (404, "/health"):
-                return Reply(response.status, _reason(body))
+                return Reply(response.status, self._reason(body, is_kvpolls=epoch is not None))
             if form is not None:
                 return Reply(200, msgspec.json.decode(body, type=form))
         except TimeoutError:
             return Reply("timeout")
         except aiohttp.ClientConnectionError:
             return Reply("refused")
+        except BadInput as error:
+            return Reply(NOT_AN_ANSWER, f"not a bootstrap server response: {error}")
         except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
-            return _no_answer(error)
+            return self._no_answer(error)
         return Reply(response.status, epoch)
+
+    def _reason(self, body: bytes, is_kvpolls: bool) -> str:
+        """Return the reason of a kvpoll server's error. Any other body is only logged."""
+        if is_kvpolls:
+            with suppress(msgspec.MsgspecError, KeyError, ValueError):
+                return one_line(msgspec.json.decode(body, type=dict[str, str])["error"])
+        return self._logged(body.decode("utf-8", "replace"))
+
+    def _no_answer(self, error: Exception) -> Reply:
+        # The text of the error can quote the response.
+        return Reply(NOT_AN_ANSWER, f"not a bootstrap server response: {self._logged(error)}")
+
+    def _logged(self, answer: object) -> str:
+        """Log what a server has sent, and return the text that takes its place in a failure cause.
+
+        A failure cause can reach the client who has chosen the address.
+        """
+        if is_due(_logged_s, "foreign_answer"):
+            _log.warning("%s has answered: %s", self.address, one_line(answer))
+        return "its answer is in this rank's log"
 
     def _read_headers(self, response: aiohttp.ClientResponse) -> int | None:
         """Return the server's epoch, and keep it for the next proof. Warns of a wrong token."""
@@ -433,27 +456,15 @@ def _query(place: Coordinate) -> dict[str, Any]:
 
 
 async def _read(response: aiohttp.ClientResponse, bytes_max: int) -> bytes:
-    """The body. Raises ValueError when it is too long."""
+    """The body. Raises BadInput when it is too long."""
     body = bytearray()
     async for part in response.content.iter_any():
         body += part
         if len(body) > bytes_max:
-            raise ValueError(f"over {bytes_max} bytes; check the address, or {how_to_raise()}")
+            raise BadInput(f"over {bytes_max} bytes; check the address, or {how_to_raise()}")
     return bytes(body)
 
 
 def _key(text: str) -> Key:
     room, slash, attempt = text.partition("/")
     return (int(room), int(attempt)) if slash else int(room)
-
-
-def _reason(body: bytes) -> str:
-    """Extract the reason from an error response: kvpoll's JSON, or SGLang's plain text."""
-    try:
-        return one_line(msgspec.json.decode(body, type=dict[str, str])["error"])
-    except (msgspec.MsgspecError, KeyError, ValueError):
-        return one_line(body.decode("utf-8", "replace"))
-
-
-def _no_answer(error: Exception) -> Reply:
-    return Reply(NOT_AN_ANSWER, f"not a bootstrap server response: {one_line(error)}")

@@ -31,16 +31,16 @@ from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.plans.ranges import as_bytes
 from kvpoll.spec import RELEASE
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.mapping import Sizes
 
 VERSION: Final = 5
-ASKS: Final = "asks_before_writing"
-SEES_STALLS: Final = "sees_stalls"
-TAKES_DIGESTS: Final = "takes_digests"
-CHECKS_FIT: Final = "checks_fit"
-FEATURES: Final = (ASKS, SEES_STALLS, TAKES_DIGESTS, CHECKS_FIT)
-"""What this release adds to its wire version. A prefill rank registers them with the bootstrap
-server.
-"""
+GIVES_RECEIPTS: Final = "gives_receipts"
+RUNS: Final = "release="
+ASSUMED: Final = ("asks_before_writing", "sees_stalls", "takes_digests", "checks_fit")
+"""Every peer that is served has these features. Only a decode of 0.9.0 looks for them."""
+
+FEATURES: Final = (RUNS + RELEASE, GIVES_RECEIPTS, *ASSUMED)
+"""A prefill rank registers its release, and what that adds to the wire version."""
 
 _OURS: Final = b"KVP" + bytes([VERSION])
 
@@ -118,8 +118,8 @@ class Metadata(_OfRoom, frozen=True, tag=1):
     see ``pack_pages``; empty for a dummy. row: aux row, -1 for none. descriptor: of the owner's
     memory, as its transport wrote it. layout: how that memory is laid out, as the pools wrote it.
     Page numbers are untrusted until they have been compared with the size of the pool that
-    ``layout`` states. For a rank that registers ``TAKES_DIGESTS``, a repeated descriptor or layout
-    is replaced by its digest (``hosting/repeats.py``).
+    ``layout`` states. A repeated descriptor or layout is replaced by its digest
+    (``hosting/repeats.py``).
     """
 
     index: Index
@@ -132,9 +132,22 @@ class Metadata(_OfRoom, frozen=True, tag=1):
 
 
 class AskingMetadata(Metadata, frozen=True, tag=11):
-    """``Metadata`` whose pages may be written only after a ``WriteGrant``. Only for ranks that
-    register ``ASKS``.
+    """``Metadata`` whose pages may be written only after a ``WriteGrant``."""
+
+
+class NumberedMetadata(Metadata, frozen=True, tag=12):
+    """``Metadata`` whose Success must be a ``StatusWithReceipt``. Only for ranks that register
+    ``GIVES_RECEIPTS``.
+
+    publication: the number of these pages. digest_bytes: how much of its payload the writer
+    returns. writer_sizes: the parallel sizes that decode takes prefill to have. asks_first: as for
+    ``AskingMetadata``.
     """
+
+    publication: Count
+    digest_bytes: Count
+    writer_sizes: Sizes
+    asks_first: bool
 
 
 class Abort(_OfRoom, frozen=True, tag=2):
@@ -155,6 +168,13 @@ class Status(_OfRoom, frozen=True, tag=3):
     index: Index
     outcome: Literal["Success", "Failed"]
     cause: Cause = None
+
+
+class StatusWithReceipt(Status, frozen=True, tag=13):
+    """The Success that answers ``NumberedMetadata``, with the fields of the rank's ``Receipt``."""
+
+    publication: Count = 0
+    digest: bytes = b""
 
 
 class AbortAck(_OfRoom, frozen=True, tag=4):
@@ -219,9 +239,7 @@ class KeepAlive(_OfRoom, frozen=True):
 
 
 class PublishedKeepAlive(KeepAlive, frozen=True):
-    """Hint: a ``KeepAlive`` of a rank that has sent its pages. Only for a prefill with the feature
-    ``SEES_STALLS``.
-    """
+    """Hint: a ``KeepAlive`` of a rank that has sent its pages."""
 
 
 class KeepAliveAck(_OfRoom, frozen=True):
@@ -259,7 +277,10 @@ class Closed(_Array, frozen=True):
 
 
 class Probe(_Array, frozen=True):
-    """Hint, ``kvpoll doctor`` to prefill: write a test pattern here, or just name the transport."""
+    """Hint, ``kvpoll doctor`` to prefill: write a test pattern here.
+
+    Without a descriptor, any rank answers with its ``Hello`` and the name of its transport.
+    """
 
     descriptor: bytes = b""
 
@@ -274,10 +295,7 @@ class ProbeResult(_Array, frozen=True):
 
 
 class FitQuery(_Array, frozen=True):
-    """Hint, decode to prefill: could you write to this layout, over this transport?
-
-    Only for a prefill with the feature ``CHECKS_FIT``.
-    """
+    """Hint, decode to prefill: could you write to this layout, over this transport?"""
 
     layout: bytes
     transport: Name
@@ -290,9 +308,7 @@ class FitAnswer(_Array, frozen=True):
 
 
 class Hello(_Array, frozen=True):
-    """Hint, to a new peer and to ``kvpoll doctor``: the sender's kvpoll release. Releases before
-    0.2.0 send none.
-    """
+    """Hint, to a new peer and to ``kvpoll doctor``: the sender's kvpoll release."""
 
     release: Name
 
@@ -314,8 +330,10 @@ Hint = (
 Message = (
     Metadata
     | AskingMetadata
+    | NumberedMetadata
     | Abort
     | Status
+    | StatusWithReceipt
     | AbortAck
     | Ping
     | Pong

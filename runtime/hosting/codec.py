@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import believes_in_attempts, sends_again
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance
 from kvpoll.statemachine.ranks.messages import (
     Abort,
@@ -27,6 +28,7 @@ from kvpoll.statemachine.ranks.messages import (
     Leaving,
     Message,
     Metadata,
+    Receipt,
     Status,
     WriteGrant,
     WriteRequest,
@@ -90,18 +92,10 @@ class FailureReasons:
         elif own.pair not in self._reasons:
             put_newest(self._reasons, own.pair, reason, REASONS_MAX)
 
-    def cause_in(self, own: Incarnation, text: str | None) -> str | None:
-        """Return the cause in a peer's "cause: reason", and keep the reason."""
-        cause, _, reason = (text or "").partition(": ")
-        if reason:
-            self.explain(own, reason)
-        return cause or None
-
 
 class Codec:
     """Encodes what one rank sends, and decodes what it receives, in the loop's thread.
 
-    features: what each prefill instance has registered, by name and epoch.
     presumed: on a monitored decode rank, the writes that prefill may have in flight.
     """
 
@@ -111,7 +105,6 @@ class Codec:
         writes: Writes,
         write_guard: str,
         reasons: FailureReasons,
-        features: Mapping[tuple[str, int], tuple[str, ...]],
         presumed: PresumedWrites | None,
     ) -> None:
         self._rank = rank
@@ -122,7 +115,6 @@ class Codec:
         self._encoded_layout = self._layout.to_bytes()
         self._has_generations = write_guard == "generations"
         self._reasons = reasons
-        self._features = features
         self._presumed = presumed
         self._descriptors = Repeats()
         self._layouts = Repeats()
@@ -138,6 +130,10 @@ class Codec:
             return self._encode_metadata(peer, message.addressed, message.destination)
         if isinstance(message, Status):
             cause = message.cause and shortened(message.cause)
+            if message.receipt is not None:
+                return wire.StatusWithReceipt(
+                    message.addressed, message.bit, message.outcome, cause, *message.receipt
+                )
             return wire.Status(
                 incarnation=message.addressed,
                 index=message.bit,
@@ -153,18 +149,16 @@ class Codec:
             return wire.AbortAck(message.addressed, message.bit)
         if isinstance(message, Goodbye):
             return wire.Goodbye("closed")
-        # The other messages are newer than the wire version. Older peers ignore such a command.
-        return wire.as_command(self._hint(peer, message))
+        # The other messages are newer than the wire version, so they travel in a command.
+        return wire.as_command(self._hint(message))
 
     def _hint(
         self,
-        peer: PeerInstance,
         message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | Leaving,
     ) -> wire.Hint:
         match message:
             case KeepAlive():
-                sees_stalls = wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ())
-                if message.has_published and sees_stalls:
+                if message.has_published:
                     return wire.PublishedKeepAlive(message.addressed, message.sender)
                 return wire.KeepAlive(message.addressed, message.sender)
             case KeepAliveAck():
@@ -190,22 +184,25 @@ class Codec:
             self._transport.accept(destination.incarnation, published)
 
         layout = self._encoded_layout
-        features = self._features.get((peer.name, peer.epoch), ())
-        if self._sends_digests and wire.TAKES_DIGESTS in features:
+        if self._sends_digests:
             instance = (peer.own_name, peer.epoch)
             descriptor = self._descriptors.shorten(instance, descriptor)
             layout = self._layouts.shorten(instance, layout)
+        row = -1 if destination.row is None else destination.row
+        owner = destination.incarnation
+        fields = (addressed, destination.bit, destination.siblings, owner, pages, row)
+        if destination.writer_sizes is not None:
+            return wire.NumberedMetadata(
+                *fields,
+                descriptor,
+                layout,
+                destination.publication,
+                destination.digest_bytes,
+                destination.writer_sizes,
+                destination.asks_first,
+            )
         wire_type = wire.AskingMetadata if destination.asks_first else wire.Metadata
-        return wire_type(
-            incarnation=addressed,
-            index=destination.bit,
-            required=destination.siblings,
-            owner=destination.incarnation,
-            pages=pages,
-            row=-1 if destination.row is None else destination.row,
-            descriptor=descriptor,
-            layout=layout,
-        )
+        return wire_type(*fields, descriptor, layout)
 
     def _invite(self, peer: PeerInstance, destination: Destination) -> bytes:
         """Let a prefill rank reach this one's transport. Returns the descriptor that it needs."""
@@ -254,6 +251,20 @@ class Codec:
             report_loss(envelope)
         return None
 
+    def as_routed(self, names: tuple[str, ...], sender: str, message: Any) -> tuple[str, Any]:
+        """Return the name under which a message's room knows its sender, and the message.
+
+        An acknowledgement also gets that rank's index. It is not the sender's own if the request's
+        server has reported false parallel sizes.
+        """
+        if isinstance(self._rank, Receiver):
+            for route in self._rank.routes.get(self._rank.key(message.incarnation), ()):
+                if route.node in names and type(message) is wire.AbortAck:
+                    return route.node, replace(message, index=route.bit)
+                if route.node in names:
+                    return route.node, message
+        return sender, message
+
     def deliver(self, node: str, envelope: Envelope, message: OfRank) -> None:
         """Decode a message of the peer ``node``, and pass it to the rank."""
         self._rank.receive(self._decode(node, envelope.epoch, message))
@@ -272,10 +283,7 @@ class Codec:
             case wire.Status():
                 if self._presumed is not None and message.outcome == "Success":
                     self._presumed.quiet(addressed, message.index)
-                cause = message.cause and self._reasons.cause_in(addressed, message.cause)
-                return Status(
-                    addressed=addressed, bit=message.index, outcome=message.outcome, cause=cause
-                )
+                return _status(node, message)
             case wire.Abort():
                 head, _, reason = (message.cause or "").partition(": ")
                 cause = head if message.cause else None
@@ -290,7 +298,7 @@ class Codec:
             case wire.AbortAck():
                 if self._presumed is not None:
                     self._presumed.quiet(addressed, message.index, epoch)
-                return AbortAck(addressed=addressed, bit=message.index, sender_epoch=epoch)
+                return AbortAck(addressed, message.index, node, sender_epoch=epoch)
             case wire.KeepAlive():
                 return KeepAlive(
                     addressed=addressed,
@@ -299,7 +307,7 @@ class Codec:
                     has_published=type(message) is not wire.KeepAlive,
                 )
             case wire.KeepAliveAck():
-                return KeepAliveAck(addressed)
+                return KeepAliveAck(addressed, node)
             case wire.WriteRequest():
                 return WriteRequest(
                     addressed=addressed, node=node, sender=_sender(message.owner, epoch)
@@ -320,6 +328,16 @@ class Codec:
         if sizes.ratios:
             pages = sizes.repeated(pages, pages_max)
         page_bytes = TUPLE_PAGE_BYTES if type(pages) is tuple else PACKED_PAGE_BYTES
+        publication = digest_bytes = 0
+        writer_sizes = None
+        asks_first = type(message) is wire.AskingMetadata
+        if type(message) is wire.NumberedMetadata:
+            publication = message.publication
+            digest_bytes = message.digest_bytes
+            # Every tombstone keeps its destinations, so they share the usual value.
+            own_sizes = self._rank.config.sizes
+            writer_sizes = own_sizes if message.writer_sizes == own_sizes else message.writer_sizes
+            asks_first = message.asks_first
         return Destination(
             node=node,
             incarnation=_sender(message.owner, epoch),
@@ -327,11 +345,25 @@ class Codec:
             pages=pages,
             row=None if message.row < 0 else message.row,
             siblings=message.required,
-            memory=Reach(descriptor=message.descriptor, layout=message.layout, epoch=epoch),
+            memory=Reach(message.descriptor, message.layout, epoch),
             nbytes=page_bytes * len(pages) + len(message.descriptor) + len(message.layout),
-            asks_first=type(message) is wire.AskingMetadata,
+            asks_first=asks_first,
             groups=groups,
+            publication=publication,
+            digest_bytes=digest_bytes,
+            writer_sizes=writer_sizes,
         )
+
+
+def _status(node: str, message: wire.Status) -> Status:
+    """Decode a status, whose text is "cause: reason"."""
+    cause, _, reason = (message.cause or "").partition(": ")
+    receipt = None
+    if type(message) is wire.StatusWithReceipt:
+        receipt = Receipt(message.publication, message.digest)
+    return Status(
+        message.incarnation, message.index, node, message.outcome, cause or None, receipt, reason
+    )
 
 
 def _sender(owner: Incarnation, epoch: int) -> Incarnation:

@@ -14,12 +14,11 @@ from typing import NamedTuple
 import msgspec
 
 from kvpoll.runtime.bootstrap.rows import RankInfo
-from kvpoll.runtime.control.messages import ASKS
+from kvpoll.runtime.control.messages import GIVES_RECEIPTS
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system.threads import Thread
 from kvpoll.runtime.transports.capabilities import ReadPath, capabilities_of
 from kvpoll.runtime.transports.interface import Transport, TransportError, one_line
-from kvpoll.runtime.transports.reading.paths import OFFERS
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.fence import Generations, Protection, protection, write_guard
@@ -111,25 +110,23 @@ class Guard:
         is_sliced: that rank would write only a slice of each token.
         """
         reads = self._can.reads
-        can_ask = ASKS in features
+        gives_receipts = GIVES_RECEIPTS in features
         if reads is None:
-            path = Path(may_be_mapped=False, can_offer=False, can_ask=can_ask)
+            path = Path(can_offer=False, gives_receipts=gives_receipts)
             reason = f"{self._transport.name} has one path"
             return DataPath(protection=protection(self.kind, path), reason=reason, path=path)
 
         mapper = reads.mapped_by(features)
-        can_offer = self._reader is not None and OFFERS in features
+        can_offer = self._reader is not None
         reason_to_read = self._reason_to_read(reads, is_sliced)
         path = Path(
             may_be_mapped=mapper is not None,
             can_offer=can_offer,
-            can_ask=can_ask,
             prefers_reads=reason_to_read is not None,
+            gives_receipts=gives_receipts,
         )
         if mapper is not None:
             reason = f"{mapper} could map the memory"
-            if OFFERS not in features:
-                reason += ", and prefill is too old to offer"
         elif can_offer and reason_to_read is not None:
             reason = reason_to_read
         else:

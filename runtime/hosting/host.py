@@ -9,13 +9,12 @@ means. Five parts do the detailed work: ``codec`` (control messages), ``lookups`
 from __future__ import annotations
 
 import math
+import secrets
 from collections.abc import Callable
 from contextlib import ExitStack
 from operator import attrgetter
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, get_args
-
-from msgspec.structs import replace
 
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
@@ -36,6 +35,7 @@ from kvpoll.runtime.hosting.memory import open_memory
 from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.hosting.peer_watch import PeerWatch
 from kvpoll.runtime.hosting.probes import Probes
+from kvpoll.runtime.hosting.release_gate import ReleaseGate
 from kvpoll.runtime.hosting.silences import SILENT
 from kvpoll.runtime.hosting.tombstones import UntrackingTimers, records_of
 from kvpoll.runtime.hosting.writes import Writes
@@ -62,7 +62,7 @@ from kvpoll.statemachine.ranks.host import (
     Writer,
     engine_of,
 )
-from kvpoll.statemachine.ranks.messages import Inquiry, Message, trace_name
+from kvpoll.statemachine.ranks.messages import Inquiry, Message, Metadata, trace_name
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
@@ -168,6 +168,8 @@ class Host:
         self.fit_listeners: list[Callable[[str, str | None], None]] = []
         self.refusals = Outages(engines_min=1)
         self._sender = ""  # The peer whose message the rank is handling.
+        # The start is random, so that no other process has these numbers, even with this epoch.
+        self._publications = secrets.randbits(62)
         self._exit_seen_s: dict[tuple[str, int], float] = {}
         with ExitStack() as undo, loop.defects.collecting():
             self._open_transport(memory, undo)
@@ -189,7 +191,12 @@ class Host:
         self.transport = opened.transport
         self.pool = opened.pool
         self._engine_pool = opened.mirrored
-        self._probes = Probes(self.loop, self.transport, opened.probe_at)
+        self._probes = Probes(
+            self.loop,
+            self.transport,
+            opened.probe_at,
+            lambda address: self.peer_watch.hang_up(address),
+        )
         self._guard = Guard(self.loop, self.transport)
         self.write_guard = self._guard.kind
         is_only_stage = self.info is not None and self.info.pp_size == 1
@@ -211,15 +218,16 @@ class Host:
         self._liveness = Liveness(self.loop, self.rank.peers)
         if self.capabilities.agents is not None:
             self.capabilities.agents.liveness = self._liveness
-        self.peer_watch = PeerWatch(self.rank, self.profile, self.loop, is_decode=self.info is None)
+        self._unanswered = FirstContacts(lambda peer, message: self._send(peer.name, peer, message))
+        self._gate = ReleaseGate(self.rank, self.loop, self._unanswered)
+        self.releases = self._gate.releases
+        self.peer_watch: PeerWatch = PeerWatch(
+            self.rank, self.profile, self.loop, self.releases, is_decode=self.info is None
+        )
         # A lost peer's rooms can keep it watched for minutes, so the transport disconnects earlier.
         self.peer_watch.on_lost = self.writes.forget
         if self.info is not None:
             self.info = self._guard.registration(self.info)
-        self._unanswered = FirstContacts(
-            withholds_pages=self.transport.caps.one_sided,
-            send=lambda peer, message: self._send(peer.name, peer, message),
-        )
         self.lookups = Lookups(
             rank=self.rank,
             profile=self.profile,
@@ -237,7 +245,6 @@ class Host:
             writes=self.writes,
             write_guard=self.write_guard,
             reasons=self._reasons,
-            features=self.lookups.features,
             presumed=self.presumed,
         )
 
@@ -308,6 +315,12 @@ class Host:
 
     def _send(self, to: str, peer: PeerInstance | None, message: Message) -> None:
         is_sent = False
+        if (
+            peer is not None
+            and type(message) is Metadata
+            and not self._gate.may_send(peer, message)
+        ):
+            return
         if peer is not None and (not peer.has_ended or peer.answers_again):
             encoded = self._codec.encode(peer, message)
             is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
@@ -374,8 +387,10 @@ class Host:
                 return
         kind = type(message)
         epoch = envelope.epoch
-        if kind is wire.AskingMetadata:
+        if kind is wire.NumberedMetadata or kind is wire.AskingMetadata:
             kind = wire.Metadata
+        elif kind is wire.StatusWithReceipt:
+            kind = wire.Status
         elif kind is wire.PublishedKeepAlive:
             kind = wire.KeepAlive
         elif kind is wire.Ping:
@@ -391,8 +406,8 @@ class Host:
         is_about_peer = kind is wire.Goodbye or kind is wire.Leaving
         peers = self.rank.peers
         # One prefill engine can be known under several addresses, and each is a peer of its own.
-        names = peers.names_of(envelope.node)
-        sender = names[-1]
+        names = peers.names_of_instance(envelope.node, epoch)
+        sender = names[-1] if names else ""
         for name in names:
             peer = peers.heard(
                 name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata
@@ -400,21 +415,26 @@ class Host:
             if peer is not None:
                 sender = name
                 self.peer_watch.heard(peer)
-                if peer in self._unanswered:
-                    self._unanswered.answered(peer, has_left=kind is wire.Goodbye)
+                if kind is wire.Pong:
+                    self.releases.take_pong(peer)
+                has_left = kind is wire.Goodbye
+                if peer in self._unanswered and (has_left or peer not in self.releases.asked):
+                    self._unanswered.answered(peer, has_left)
             elif kind in ASKS and is_for_rank:
-                peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
+                peer = peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
             if kind is wire.Missed:
                 peers.restored(name)
             elif is_about_peer and is_for_rank:
                 self._codec.deliver(name, envelope, message)
 
-        if is_about_peer or not is_for_rank:
+        if is_about_peer or not is_for_rank or not names:
             return
         if kind is wire.Metadata:
             message = self._codec.restore(envelope, message, self._report_loss)
-        elif kind is wire.AbortAck:
-            message = self._with_own_index(names, message)
+            if message is not None and peer is not None and not self._gate.may_take(peer, message):
+                return
+        elif len(names) > 1 or kind is wire.AbortAck:
+            sender, message = self._codec.as_routed(names, sender, message)
         if message is not None:
             self._deliver(sender, envelope, kind, message)
 
@@ -425,21 +445,10 @@ class Host:
             closed = wire.as_command(wire.Closed(self._guard.closed_below))
             self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, closed)
 
-    def _with_own_index(self, names: tuple[str, ...], ack: wire.AbortAck) -> wire.AbortAck:
-        """Give an acknowledgement the index under which its room knows the sender.
-
-        That is not the sender's own if the request's server has reported false parallel sizes.
-        """
-        if isinstance(self.rank, Receiver):
-            for route in self.rank.routes.get(self.rank.key(ack.incarnation), ()):
-                if route.node in names:
-                    return replace(ack, index=route.bit)
-        return ack
-
     def _take_command(self, envelope: Envelope, command: wire.Command) -> wire.Hint | None:
         """Handle a command, or return the message in it that ``take`` has to handle.
 
-        Newer messages travel inside a command, because older peers ignore those.
+        Newer messages travel inside a command, which a peer ignores if it does not know its kind.
         """
         hint: wire.Hint | None = wire.hint_in(command)
         if hint is None:
@@ -481,7 +490,7 @@ class Host:
         if kind is wire.Status:
             self._note_outcome(name, message)
             if message.cause:
-                message = self.peer_watch.with_releases(envelope, message)
+                message = self.releases.named_in(envelope, message)
         self._sender = name
         self._for_room(message.incarnation.room, self._codec.deliver, name, envelope, message)
 
@@ -540,7 +549,8 @@ class Host:
         """Start to send heartbeats to a peer."""
         self.peer_watch.watch(peer)
         if self.info is None:
-            self._unanswered.add(peer)
+            is_asked = peer in self.releases.asked
+            self._unanswered.add(peer, withholds_pages=is_asked or self.transport.caps.one_sided)
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Release the heartbeats, the channel and the transport's connection of a peer."""
@@ -550,8 +560,7 @@ class Host:
             self._unanswered.remove(peer)
             # The peer table may remember it, and a made-up listing can be large.
             peer.layers = ()
-        if not peer.has_ended:
-            self.lookups.features.pop((peer.name, peer.epoch), None)
+            peer.features = ()
         if peer.has_ended and self.presumed is not None:
             self.presumed.peer_ended()
         self.writes.forget(peer.name, peer.epoch)
@@ -580,14 +589,13 @@ class Host:
 
     def _saw_close(self, own_name: str, epoch: int) -> None:
         """Take the transport's report that a peer has closed or exited."""
-        for name in self.rank.peers.names_of(own_name):
+        for name in self.rank.peers.names_of_instance(own_name, epoch):
             self.rank.peers.closing(name, epoch)
-        self.after(EXIT_GRACE_S * self.loop.speed, self.saw_end, own_name, epoch)
+        self.after(EXIT_GRACE_S * self.loop.speed, self._saw_end, own_name, epoch)
 
-    def saw_end(self, name: str, epoch: int) -> None:
-        """Report that the transport or a supervisor has seen a rank or an engine exit."""
-        for alias in self.rank.peers.names_of(name):
-            self.rank.peers.ended(alias, epoch)
+    def _saw_end(self, own_name: str, epoch: int) -> None:
+        for name in self.rank.peers.names_of_instance(own_name, epoch):
+            self.rank.peers.ended(name, epoch)
 
     def true_epoch(self, engine: str) -> int:
         """Return an engine's newest known epoch. A merged trace may show a newer one."""
@@ -654,6 +662,11 @@ class Host:
             return is_refused or is_withdrawn
         return is_refused
 
+    def publication_number(self, node: str, own: Incarnation) -> int:
+        """Number a publication of pages."""
+        self._publications += 1
+        return self._publications
+
     def path_to(self, peer: str, epoch: int) -> Path:
         """Return the data path from a prefill instance, by what it has registered."""
         return self.data_path(peer, epoch).path
@@ -662,7 +675,8 @@ class Host:
         """Return the path from a prefill instance, with its protection and the reason for that."""
         plan = self.lookups.plans.get(engine_of(peer))
         is_sliced = plan is not None and is_finely_sliced(self.pool.layout, plan.sizes.tp)
-        return self._guard.path(self.lookups.features.get((peer, epoch), ()), is_sliced)
+        instance = self.rank.peers.find(peer, epoch)
+        return self._guard.path(() if instance is None else instance.features, is_sliced)
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
         """Start no more reads for a room, and call ``then`` once those under way have settled."""

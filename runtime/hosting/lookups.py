@@ -38,7 +38,7 @@ from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, R
 from kvpoll.statemachine.ranks.rank import Rank
 
 ENTRIES_MAX: Final = 4096
-"""Beyond this size, the tables of features and mismatches evict their oldest entry."""
+"""Beyond this size, the tables of problems and mismatches evict their oldest entry."""
 
 ENGINES_MAX: Final = 1024
 """Beyond this many prefill engines, decode forgets the oldest that no request needs."""
@@ -119,7 +119,6 @@ class Lookups:
     It keeps these results:
 
     plans: the topology of each prefill engine.
-    features: what each prefill instance has registered, by name and epoch.
     mismatches: why an engine cannot be used.
     server_problems: by engine, how the latest call to its server has failed. Any thread may read
         it.
@@ -140,7 +139,6 @@ class Lookups:
         unanswered: FirstContacts,
     ) -> None:
         self.plans: dict[str, Plan] = {}
-        self.features: dict[tuple[str, int], tuple[str, ...]] = {}
         self.mismatches: dict[str, str] = {}
         self.server_problems: dict[str, str] = {}
         self.last_response: Response | None = None
@@ -318,7 +316,7 @@ class Lookups:
         return None
 
     def _accept_rank(self, engine: str, node: str, listed: Endpoint) -> str | None:
-        """Keep the features of a listed rank, or return why it may not be contacted."""
+        """Return why a listed rank may not be contacted, or None."""
         problem = self._allowed.rank_problem(self._servers.get(engine, engine), listed.rank_ip)
         if problem is not None:
             return problem
@@ -334,8 +332,6 @@ class Lookups:
                     f"requests name {own_name} by {self._aliases_max} other addresses; "
                     f"use one of them, or {how_to_raise()}"
                 )
-        instance = (node, listed.process_epoch or 0)
-        put_newest(self.features, instance, tuple(listed.features or ()), ENTRIES_MAX)
         return None
 
     def _forget_idle(self, engines: list[str], count: int) -> None:
@@ -374,6 +370,7 @@ def listing_of(listed: Endpoint) -> Listing:
         own_name=listed.rank_name,
         layers=listed.layers or (),
         problem=unusable,
+        features=tuple(listed.features or ()),
     )
 
 

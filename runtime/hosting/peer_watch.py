@@ -9,15 +9,12 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-import msgspec
-
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.heartbeat import Heartbeats
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.releases import Releases
 from kvpoll.runtime.system.addresses import is_loopback
-from kvpoll.spec import RELEASE
-from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.hosting.probes import QuickRetries
 from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
@@ -25,8 +22,6 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 LINGER_S: Final = 2.0
 """A channel stays open this long if it was opened for one message to a process that has ended."""
-
-RELEASES_MAX: Final = 4096
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -43,13 +38,15 @@ class PeerWatch:
     on_lost: is called with the name and the epoch of a peer that has just been declared lost.
     """
 
-    def __init__(self, rank: Rank, profile: Profile, loop: Loop, is_decode: bool) -> None:
+    def __init__(
+        self, rank: Rank, profile: Profile, loop: Loop, releases: Releases, is_decode: bool
+    ) -> None:
         self._rank = rank
         self._profile = profile
         self._loop = loop
         self._plane = loop.plane
         self._is_decode = is_decode
-        self._releases: dict[tuple[str, int], str] = {}
+        self._releases = releases
         self._peers_at: dict[str, list[PeerInstance]] = {}
         self._unwatched_pings: dict[str, bool] = {}  # By address: has one come since the check?
         self.watched: dict[PeerInstance, str] = {}
@@ -65,27 +62,16 @@ class PeerWatch:
 
     def note_release(self, envelope: Envelope, release: str) -> None:
         """Remember the kvpoll release that a process has reported in its Hello."""
-        put_newest(self._releases, (envelope.node, envelope.epoch), release, RELEASES_MAX)
-        for name in self._rank.peers.names_of(envelope.node):
+        self._releases.note(envelope.node, envelope.epoch, release)
+        for name in self._rank.peers.names_of_instance(envelope.node, envelope.epoch):
             self._update_release(name)
 
     def _update_release(self, name: str) -> None:
         if instances := self._rank.peers.watched.get(name):
             latest = next(reversed(instances.values()))
-            self.releases[name] = self._releases.get((latest.own_name, latest.epoch))
+            self.releases[name] = self._releases.reported(latest.own_name, latest.epoch)
         else:
             self.releases.pop(name, None)
-
-    def with_releases(self, envelope: Envelope, status: wire.Status) -> wire.Status:
-        """Add both kvpoll releases to prefill's refusal of this rank's layout, if they differ."""
-        cause = status.cause
-        # Only release 0.1.0 sends no Hello.
-        theirs = self._releases.get((envelope.node, envelope.epoch), "0.1.0")
-        if theirs == RELEASE or cause is None or not cause.startswith("layout_mismatch: "):
-            return status
-        return msgspec.structs.replace(
-            status, cause=f"{cause} (prefill runs kvpoll {theirs}, decode {RELEASE})"
-        )
 
     def watch(self, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer, and report this rank's release to it."""
@@ -93,7 +79,9 @@ class PeerWatch:
         self._index(peer, peer.address)
         if peer.problem is None:
             self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
-            if self._is_decode:
+            if self._is_decode and self._releases.of(peer) is None:
+                self._releases.ask(peer)
+            elif self._is_decode:
                 # The request waits for a first answer, so this does not wait for the next tick.
                 self._plane.send(peer.address, peer.own_name, None, wire.Ping(0))
 
@@ -118,13 +106,14 @@ class PeerWatch:
     def unwatch(self, peer: PeerInstance) -> None:
         """Stop the heartbeats to a peer, and close its channel unless another peer uses that."""
         self.heartbeats.unwatch(peer)
+        self._releases.forget(peer)
         self.unsent.discard(peer)
         self._index(peer, None)
-        self._hang_up(peer.address)
+        self.hang_up(peer.address)
 
     def hang_up_later(self, address: str) -> None:
         """Close the channel to an address after ``LINGER_S``, unless a peer uses it by then."""
-        self._loop.after(LINGER_S, self._hang_up, address)
+        self._loop.after(LINGER_S, self.hang_up, address)
 
     def pinged(self, address: str) -> None:
         """Note a heartbeat. Its answer opens a channel even to a process that is not watched."""
@@ -143,9 +132,10 @@ class PeerWatch:
         if has_pinged:
             self.pinged(address)
         else:
-            self._hang_up(address)
+            self.hang_up(address)
 
-    def _hang_up(self, address: str) -> None:
+    def hang_up(self, address: str) -> None:
+        """Close the channel to an address, unless a peer uses it."""
         if address not in self._peers_at:
             self._plane.retire(address)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import numpy as np
@@ -32,17 +33,21 @@ class Probes:
     """Answers the doctor's probes of one rank.
 
     probe_at: the offset of the test pattern in the rank's registered memory, if it has one.
+    hang_up: closes the channel to an address, unless the asker is a peer.
     """
 
-    def __init__(self, loop: Loop, transport: Transport, probe_at: int | None) -> None:
+    def __init__(
+        self, loop: Loop, transport: Transport, probe_at: int | None, hang_up: Callable[[str], None]
+    ) -> None:
         self._loop = loop
         self._transport = transport
         self._probe_at = probe_at
+        self._hang_up = hang_up
         self._running = 0
 
     def answer(self, asker: Envelope, probe: Probe) -> None:
         """Start to write the test pattern, or answer at once if there is nothing to write."""
-        if not probe.descriptor:  # The doctor first asks only for the release and the transport.
+        if not probe.descriptor:  # It asks only for the release and the transport.
             self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, HELLO)
             self._reply(asker, None)
         elif self._probe_at is None:
@@ -81,4 +86,4 @@ class Probes:
     def _reply(self, asker: Envelope, problem: str | None) -> None:
         result = ProbeResult(self._transport.name, problem and shortened(problem))
         self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, as_command(result))
-        self._loop.after(LINGER_S, self._loop.plane.retire, asker.endpoint)
+        self._loop.after(LINGER_S, self._hang_up, asker.endpoint)

@@ -58,7 +58,8 @@ def records_of(rank: Rank, own: Incarnation) -> tuple[object, ...]:
     key = rank.key(own)
     rooms = own, rank.rooms.get(number), rank.former.get(number)
     if isinstance(rank, Sender):
-        tables = rank.decodes.destinations, rank.decodes.askers, rank.decodes.waiters
+        decodes = rank.decodes
+        tables = decodes.destinations, decodes.askers, decodes.waiters
         return *rooms, rank.attempts.uses.get(number), *[table.get(key) for table in tables]
     receiver = cast(Receiver, rank)
     return *rooms, receiver.routes.get(key), receiver.endings.ends.get(own)

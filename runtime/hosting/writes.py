@@ -179,7 +179,7 @@ class Writes:
     def most_pages(self, theirs: tuple[PageGroup, ...]) -> int:
         """Return how many pages a decode rank with these groups may publish."""
         # Each named group may be one that this rank lacks.
-        named_groups = [group for group in theirs if group.name]
+        named_groups = [group for group in theirs if group.name] if theirs else ()
         return self.pool.layout.page_count * (1 + len(named_groups))
 
     def fit_problem(self, layout: bytes, transport: str) -> str | None:

@@ -179,11 +179,11 @@ class Health(TypedDict):
     version: str
     """The kvpoll release of this rank."""
     peer_versions: dict[str, str | None]
-    """The release of each peer; None for 0.1.0, which reports none."""
+    """The release of each peer; None until it has reported one."""
     paths: dict[str, PathTaken]
     """On decode with NIXL or Mooncake, how KV has arrived from each prefill rank, and why."""
     uncompared_weights: dict[str, int]
-    """On decode, by part of the weights: how many transfers were used although it could not be
+    """On decode, by part of the weights: how many transfers were refused because it could not be
     compared.
     """
 

@@ -112,7 +112,7 @@ class Layout:
     * offsets, stride, rows_at: in bytes, the start of each plane, the distance between pages, and
       the start of the aux rows.
     * tensor_shape: the shape of a plane's tensor.
-    * widened_to: the size to which rows of the default size have grown.
+    * widened_to: leave it 0. A peer of 0.9.0 reports the size of its default rows in it.
 
     Settings that must match between prefill and decode, each compared only if both sides give it:
     * model, weights: human-readable descriptions.
@@ -335,20 +335,14 @@ class Layout:
 
     @functools.cached_property
     def short_rows_bytes(self) -> int:
-        """The size of the rows of 64 bytes that lie before widened ones."""
+        """The size of the unused rows that lie before the aux rows of a rank of 0.9.0."""
         return self.rows * ROW_BYTES if self.widened_to else 0
 
     def with_payload_room(self) -> Layout:
-        """This layout with room for a payload, if its rows have the default size.
-
-        A prefill of 0.1.0 refuses rows that are longer than its own. So the rows of 64 bytes stay
-        where they were, and peers are still given that size. One that knows ``widened_to`` writes
-        to the longer rows behind them.
-        """
+        """This layout with room for a payload, if its rows have the default size."""
         if not self.rows or self.row_bytes != ROW_BYTES:
             return self
-        size = ROW_BYTES + PAYLOAD_BYTES
-        return replace(self, row_bytes=size, widened_to=size)
+        return replace(self, row_bytes=ROW_BYTES + PAYLOAD_BYTES)
 
     @functools.cached_property
     def total_bytes(self) -> int:
@@ -373,11 +367,7 @@ class Layout:
 
     def to_bytes(self) -> bytes:
         """The layout as bytes for a peer, with a version."""
-        sent = self
-        if self.widened_to:
-            # A prefill of 0.1.0 would refuse the real size; see ``with_payload_room``.
-            sent = replace(self, row_bytes=ROW_BYTES, widened_to=self.row_bytes)
-        return MAGIC + bytes([VERSION]) + msgspec.msgpack.encode(sent)
+        return MAGIC + bytes([VERSION]) + msgspec.msgpack.encode(self)
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Layout:

@@ -19,6 +19,9 @@ from kvpoll.statemachine.groups import CompactPages, Pages
 TUPLE_PAGES_MAX: Final = 256
 """The longest list that is kept as a tuple."""
 
+LOOP_PAGES_MAX: Final = 16
+"""Up to this length, a loop over a list is faster than a call of NumPy."""
+
 BATCH_PAGES: Final = 1 << 15
 """How many pages are processed at once, which limits the temporary arrays."""
 
@@ -181,8 +184,11 @@ class PageMask:
         """Add pages."""
         if type(pages) is PageList:
             self._array[pages.array] = value
-        elif pages != NO_PAGES:
+        elif len(pages) > LOOP_PAGES_MAX:
             self._array.put(pages, value)
+        elif pages != NO_PAGES:
+            for page in pages:
+                self._bytes[page] = value
 
     def difference_update(self, pages: Pages) -> None:
         """Remove pages."""

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.adoption import Axes, planes_in
 from kvpoll.runtime.pools.axes import partial_pages, run_of
-from kvpoll.runtime.pools.layout import ROW_BYTES, Layout, Plane
+from kvpoll.runtime.pools.layout import Layout, Plane
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.runtime.transports.gpu.scatter import scatter_as_rows
 from kvpoll.runtime.transports.interface import Region
@@ -64,10 +64,6 @@ class KVPool:
         rows = self._table(first_row, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
         # For the few bytes of a row, a memoryview is much faster than numpy.
         self._rows = rows.data if isinstance(rows, np.ndarray) else rows
-        self._short_rows = None  # Where a prefill of 0.1.0 writes (``Layout.with_payload_room``).
-        if layout.short_rows_bytes:
-            first_short_row = first_row - layout.short_rows_bytes
-            self._short_rows = self._table(first_short_row, layout.rows, ROW_BYTES, ROW_BYTES)
 
     def _table(self, start: int, count: int, stride: int, nbytes: int) -> Any:
         """View pages or rows as uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
@@ -259,13 +255,7 @@ class KVPool:
 
     def get_row(self, row: int) -> bytes:
         """The bytes of an aux row, copied."""
-        found = self._read(self._row(row))
-        # A written row begins with its magic. If this one is empty, an old prefill may have written
-        # the short row instead.
-        if self._short_rows is not None and not found[0]:
-            short = self._read(self._short_rows[row])
-            return short.ljust(len(found), b"\0") if short[0] else found
-        return found
+        return self._read(self._row(row))
 
     def _read(self, data: Any) -> bytes:
         if isinstance(self._rows, memoryview):
@@ -284,15 +274,9 @@ class KVPool:
         padded = data.ljust(self.layout.row_bytes, b"\0")
         if isinstance(self._rows, memoryview):
             self._row(row)[:] = padded
-            self._clear_short_row(row)
         else:
             with self._side.until_done():
                 self._row(row)[:] = self._from_host(np.frombuffer(padded, dtype=np.uint8))
-                self._clear_short_row(row)
-
-    def _clear_short_row(self, row: int) -> None:
-        if self._short_rows is not None:
-            self._short_rows[row] = 0
 
     def row_view(self, row: int) -> Bytes:
         """A writable view of one aux row, uint8 [row_bytes]. Raises BadInput on CUDA."""

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.pools.layout import ROW_BYTES, Layout
+from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.page_list import breaks_of
 from kvpoll.runtime.transports.interface import Offsets
 from kvpoll.runtime.transports.plans.compact import Lattice
@@ -141,7 +141,4 @@ class Published:
         if layout.rows:
             row = layout.row_offset(self._row)
             reach = np.where(at >= row, np.maximum(reach, row + layout.row_bytes), reach)
-        if layout.short_rows_bytes:
-            row = layout.row_offset(0) - layout.short_rows_bytes + self._row * ROW_BYTES
-            reach = np.where(at >= row, np.maximum(reach, row + ROW_BYTES), reach)
         return reach

@@ -14,12 +14,13 @@ from typing import Any, Final, Literal, Protocol, TypedDict, get_args
 from kvpoll.runtime.transports.interface import Transport
 from kvpoll.spec.vocabulary import Incarnation
 
-Way = Literal["writes", "reads", "rdma_reads", "tcp", "refused"]
+Way = Literal["writes", "reads", "sends", "rdma_reads", "tcp", "refused"]
 """How KV travels from a prefill rank. The last three are fallbacks.
 
 * writes, reads: by the library, on the link that it chooses.
+* sends: in kvpoll's own frames, because the library has only TCP, and its writes are unsafe.
 * rdma_reads: by the library's reads through a NIC, because it must not map the memory.
-* tcp: in kvpoll's own frames.
+* tcp: in kvpoll's own frames, because the library cannot read.
 * refused: not at all, because the option ``tcp_fallback`` forbids tcp.
 """
 
@@ -129,7 +130,8 @@ class Capabilities:
     * obstacle: what keeps the transport from moving bytes for any peer, or None.
     * discards, paths: the writes that decode did not place, by reason; and the path from each
       prefill rank.
-    * write_hazard: why writes could crash decode, or None. Decode then asks for offers instead.
+    * write_hazard: why writes could crash decode or reach its successor, or None. Decode then asks
+      for offers, or for the bytes, instead.
     """
 
     plans: Literal["listed", "compact", "grids"] = "listed"

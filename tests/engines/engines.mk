@@ -9,8 +9,8 @@ SGLANG_NEWEST := 1.0.1
 # TESTS replaces the files of test-vllm, test-sglang or a part of test-deployments, so that a suite can run in pieces:
 # make test-vllm TESTS=tests/engines/vllm/test_updates.py
 TESTS ?=
-VLLM_TESTS := tests/engines/both/test_patched_names.py tests/engines/vllm/test_*.py tests/engines/vllm/fuzzing
-SGLANG_TESTS := tests/engines/both/test_patched_names.py tests/engines/sglang/test_*.py tests/engines/sglang/deployments/test_groups.py
+VLLM_TESTS := tests/engines/both/test_patched_names.py tests/engines/both/test_configurations.py tests/engines/vllm/test_*.py tests/engines/vllm/fuzzing
+SGLANG_TESTS := tests/engines/both/test_patched_names.py tests/engines/both/test_configurations.py tests/engines/sglang/test_*.py tests/engines/sglang/deployments/test_groups.py
 
 # The engines are installed with --no-compile: compiling all of their modules takes minutes, and few are ever imported.
 

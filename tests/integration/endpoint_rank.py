@@ -63,7 +63,9 @@ class Rank:
             self.endpoint.wait_registered(LIMIT_S)
             fill(self.endpoint.pool, range(PAGES), WRITTEN)
         else:
-            self.endpoint = DecodeEndpoint(Settings(LAYOUT, name="D", **settings))
+            self.endpoint = DecodeEndpoint(
+                Settings(LAYOUT, name="D", skip_checks=["prompt"], **settings)
+            )
         report("ready")
 
     def admit(self, room: int) -> None:
@@ -90,7 +92,7 @@ class Rank:
         transfer = self.transfers.pop(room)
         poll = transfer.wait(timeout_s=LIMIT_S)
         transfer.release()
-        free = transfer.wait_pages_free(LIMIT_S)
+        free = transfer.wait_pages_returned(LIMIT_S)
         health = self.endpoint.health()
         return {
             "poll": int(poll),
@@ -139,7 +141,7 @@ def assert_served(
     assert aux is not None
     assert aux.first_token == room
     transfer.release()
-    assert transfer.wait_pages_free(LIMIT_S)
+    assert transfer.wait_pages_returned(LIMIT_S)
     assert child.call("end", room) == {
         "poll": KVPoll.Success,
         "failure": None,

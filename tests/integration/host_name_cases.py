@@ -39,6 +39,7 @@ ONLY_IPV4 = ("127.0.0.1", "four.test")
 def cluster(prefill: tuple[str, str], decode: tuple[str, str]) -> Iterator[Stage]:
     stage = Stage.__new__(Stage)
     common = {"layout": LAYOUT, "transport": "tcp", "secret": SECRET, "token": "token"}
+    common |= {"allowed_prefills": ["*"], "skip_checks": ["prompt"]}
     # A server does not know its name, so it cannot choose the family from it.
     server_host = "::" if prefill == ("0.0.0.0", "six.test") else prefill[0]
     with BootstrapServer(PROTOCOL, REFERENCE, server_host, 0, "token") as server:

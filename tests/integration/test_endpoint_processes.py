@@ -37,7 +37,6 @@ from kvpoll.harness.workers.worker import Worker
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.hosting import host
 from kvpoll.spec.protocol import load
-from kvpoll.statemachine.ranks.host import Path as DataPath
 
 SLOW = {"bytes_per_s": 4 << 20}
 PATIENT = {**NUMBERS, "heartbeat_interval_s": 3.0}
@@ -96,7 +95,7 @@ def test_shm_keeps_the_pages_of_a_paused_writer_until_it_has_settled_or_died(
 ) -> None:
     """The writer places the bytes itself, so decode cannot keep it out."""
     child = start_child("prefill", options=SLOW, numbers=PATIENT)
-    settings = Settings(LAYOUT, name="D", numbers=NUMBERS, monitored=True)
+    settings = Settings(LAYOUT, name="D", numbers=NUMBERS, monitored=True, skip_checks=["prompt"])
     with ManualClock() as clock, DecodeEndpoint(settings) as decode:
         transfer = pause_mid_write(child, decode, server, 1)
         transfer.abort("client left")
@@ -106,14 +105,18 @@ def test_shm_keeps_the_pages_of_a_paused_writer_until_it_has_settled_or_died(
 
         # Neither the drain timeout nor missed heartbeats show that the writer has stopped.
         clock.advance(1.5)
-        assert not transfer.pages_free
+        assert not transfer.has_returned_pages
         assert not transfer.is_over
         assert decode.health()["quarantined_pages"] == PAGES
         assert f'kvpoll_pages_quarantined{{node="D"}} {PAGES}.0' in decode.metrics.text().decode()
         assert not decode.drain(0.1)
 
         child.signal(end)
-        until(lambda: transfer.pages_free, "the pages are free", pause=partial(let_pass, clock))
+        until(
+            lambda: transfer.has_returned_pages,
+            "the pages are free",
+            pause=partial(let_pass, clock),
+        )
         fill(decode.pool, ALL, UNTOUCHED)
         if end == signal.SIGCONT:
             ended = child.call("end", 1)
@@ -131,13 +134,15 @@ def test_tcp_frees_the_pages_of_a_paused_writer_and_later_of_a_killed_one(
 ) -> None:
     """Decode places the bytes, so it can refuse what the writer sends later."""
     child = start_child("prefill", transport="tcp", options=SLOW, numbers=PATIENT)
-    settings = Settings(LAYOUT, name="D", transport="tcp", numbers=NUMBERS, monitored=True)
+    settings = Settings(
+        LAYOUT, name="D", transport="tcp", numbers=NUMBERS, monitored=True, skip_checks=["prompt"]
+    )
     with DecodeEndpoint(settings) as decode:
         transfer = pause_mid_write(child, decode, server, 1)
         transfer.abort("client left")
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         transfer.release()
-        assert transfer.wait_pages_free(LIMIT_S), "the writer is fenced"
+        assert transfer.wait_pages_returned(LIMIT_S), "the writer is fenced"
 
         # The pages get a new owner before the writer resumes.
         fill(decode.pool, ALL, UNTOUCHED)
@@ -153,7 +158,7 @@ def test_tcp_frees_the_pages_of_a_paused_writer_and_later_of_a_killed_one(
         child.kill()
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         transfer.release()
-        assert transfer.wait_pages_free(LIMIT_S)
+        assert transfer.wait_pages_returned(LIMIT_S)
         assert decode.health()["quarantined_pages"] == 0
         assert decode.violations == []
 
@@ -183,13 +188,13 @@ def test_prefill_gets_its_pages_back_from_a_killed_decode(
         child.pause()
         transfer.send(list(ALL), last=True)
         until(lambda: transfer.poll() == KVPoll.Transferring, "the write")
-        assert not transfer.pages_free
+        assert not transfer.has_returned_pages
 
         child.kill()
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert transfer.failure.startswith(("decode_lost", "transfer_error"))
         transfer.release()
-        assert transfer.wait_pages_free(LIMIT_S)
+        assert transfer.wait_pages_returned(LIMIT_S)
         assert prefill.health()["ok"]
         assert prefill.violations == []
 
@@ -205,13 +210,20 @@ def test_a_restarted_prefill_serves_a_request_that_arrived_while_it_was_down(
     monkeypatch.setattr(host, "has_ended", lambda *process: False)  # As on another host.
     first = start_child("prefill", transport=transport, options=SLOW)
     numbers = {**NUMBERS, "heartbeat_interval_s": 1.0}  # The successor may wait for a core, too.
-    settings = Settings(LAYOUT, name="D", transport=transport, numbers=numbers, monitored=True)
+    settings = Settings(
+        LAYOUT,
+        name="D",
+        transport=transport,
+        numbers=numbers,
+        monitored=True,
+        skip_checks=["prompt"],
+    )
     with DecodeEndpoint(settings) as decode:
         transfer = pause_mid_write(first, decode, server, 1)
         first.kill()
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert transfer.failure == "prefill_lost"
-        assert transfer.wait_pages_free(LIMIT_S)
+        assert transfer.wait_pages_returned(LIMIT_S)
         transfer.release()
 
         early = decode.admit(3, server.address)
@@ -242,7 +254,9 @@ def test_a_successor_does_not_free_the_pages_of_a_prefill_that_is_only_paused(
     first = start_child("prefill", options=SLOW, numbers=PATIENT)
     server.host = "localhost"  # Decode knows the server by another name than the prefills do.
     numbers = {**NUMBERS, "heartbeat_interval_s": 1.0, "heartbeat_max_silent": 5}
-    with DecodeEndpoint(Settings(LAYOUT, name="D", numbers=numbers, monitored=True)) as decode:
+    with DecodeEndpoint(
+        Settings(LAYOUT, name="D", numbers=numbers, monitored=True, skip_checks=["prompt"])
+    ) as decode:
         transfer = pause_mid_write(first, decode, server, 1)
         first_epoch = decode.host.true_epoch(server.address)
         second = start_child("prefill")
@@ -253,12 +267,12 @@ def test_a_successor_does_not_free_the_pages_of_a_prefill_that_is_only_paused(
         later = decode.admit(2, server.address)
         second.call("admit", 2)
         until(lambda: decode.host.true_epoch(server.address) > first_epoch, "the successor's epoch")
-        assert not transfer.wait_pages_free(1.5), "the successor's answers settle nothing"
+        assert not transfer.wait_pages_returned(1.5), "the successor's answers settle nothing"
 
         assert second.call("close")
         until(lambda: later.poll() == KVPoll.Failed, "the successor's goodbye")
         first.kill()
-        assert transfer.wait_pages_free(LIMIT_S)
+        assert transfer.wait_pages_returned(LIMIT_S)
         assert decode.violations == []
 
 
@@ -269,16 +283,22 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(
 ) -> None:
     """Prefill knows the pages but has not written yet, so no transport reports its death.
 
-    There is no fence, and prefill asks for no grant, like that of fe572e7. So only its exit can
-    free the pages.
+    There is no fence, and decode is made to require no grant. So only prefill's exit can free the
+    pages.
     """
     child = start_child("prefill", transport=transport)
     options = {"fence": False} if transport == "nixl" else {}
     settings = Settings(
-        LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True
+        LAYOUT,
+        name="D",
+        transport=transport,
+        options=options,
+        numbers=NUMBERS,
+        monitored=True,
+        skip_checks=["prompt"],
     )
     with ManualClock() as clock, DecodeEndpoint(settings) as decode:
-        decode.host.path_to = lambda peer, epoch: DataPath(can_offer=False, can_ask=False)
+        decode.host.write_guard = ""
         child.call("admit", 1)
         transfer = published(decode, server, 1)
         assert child.call("await_pages", 1) == KVPoll.WaitingForInput
@@ -288,8 +308,10 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(
         assert transfer.failure == "prefill_lost"
         transfer.release()
         clock.advance(1.5)
-        assert not transfer.pages_free, "prefill may still resume and write"
+        assert not transfer.has_returned_pages, "prefill may still resume and write"
 
         child.kill()
-        until(lambda: transfer.pages_free, "the exit is seen", pause=partial(let_pass, clock))
+        until(
+            lambda: transfer.has_returned_pages, "the exit is seen", pause=partial(let_pass, clock)
+        )
         assert decode.violations == []

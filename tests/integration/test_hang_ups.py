@@ -37,7 +37,7 @@ def cause_after_kill(child, transfer):
 
 @pytest.mark.parametrize("child", ["prefill"], indirect=True)
 def test_decode_finds_a_killed_prefill(server, child):
-    with DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode:
+    with DecodeEndpoint(Settings(LAYOUT, name="D", skip_checks=["prompt"], **QUICK)) as decode:
         assert_served(child, decode, server, 1)
         child.call("admit", 2)
         assert cause_after_kill(child, published(decode, server, 2)) == "prefill_lost"
@@ -61,7 +61,7 @@ def test_prefill_finds_a_killed_decode(server, child):
 def test_a_live_peer_that_closes_its_connection_is_not_lost(server):
     with (
         PrefillEndpoint(Settings(LAYOUT, bootstrap=server.address, **QUICK)) as prefill,
-        DecodeEndpoint(Settings(LAYOUT, name="D", **QUICK)) as decode,
+        DecodeEndpoint(Settings(LAYOUT, name="D", skip_checks=["prompt"], **QUICK)) as decode,
     ):
         plane = prefill.host.plane
         handle_hang_up = plane.on_hang_up
@@ -74,7 +74,7 @@ def test_a_live_peer_that_closes_its_connection_is_not_lost(server):
         plane.on_hang_up = record_hang_up
         first = published(decode, server, 1)
         first.release()
-        assert first.wait_pages_free(LIMIT_S)
+        assert first.wait_pages_returned(LIMIT_S)
         sender = prefill.admit(2)
         receiver = published(decode, server, 2)
         assert sender.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput

@@ -56,7 +56,8 @@ class Stage:
     hold the writes.
 
     moving: while it is False, nothing is written.
-    prefill, decode, both: settings for one endpoint, or for both.
+    prefill, decode, both: settings for one endpoint, or for both. Decode needs no digest of
+        the prompt, unless they set ``skip_checks``.
     one_sided: if False, the owner of the pages places the bytes.
     """
 
@@ -83,7 +84,9 @@ class Stage:
         self.prefill = PrefillEndpoint(
             Settings(**{**shared, "bootstrap": self.address, **(prefill or {})})
         )
-        self.decode = DecodeEndpoint(Settings(**{**shared, "name": "D", **(decode or {})}))
+        self.decode = DecodeEndpoint(
+            Settings(**{"skip_checks": ["prompt"], **shared, "name": "D", **(decode or {})})
+        )
         self.prefill.wait_registered(LIMIT_S)
         self.rooms = iter(range(1, 1 << 40))
 
@@ -178,7 +181,7 @@ def over(*transfers: PrefillTransfer | DecodeTransfer) -> None:
     for transfer in transfers:
         transfer.release()
     for transfer in transfers:
-        assert transfer.wait_pages_free(LIMIT_S), transfer
+        assert transfer.wait_pages_returned(LIMIT_S), transfer
         until(lambda transfer=transfer: transfer.is_over, f"{transfer} being over")
 
 

@@ -29,6 +29,7 @@ AIMS = {
     "engine_call": {"after_s": 0.002},
     "message_field": {"target": "D0", "value": [1]},
     "router_lag": {"decode_s": 5},  # Its defaults delay nothing.
+    "leg_repeat": {"delay_s": 2},
     "message_drop": {"at_s": 3.7},
     "false_suspicion": {"at_s": 3.5},
     "stale_resume": {"at_s": 3.5},
@@ -115,6 +116,12 @@ def repeated_message(events):
     return len(set(messages)) < len(messages)
 
 
+def repeated_leg(events):
+    """Return whether the router has sent one side of an attempt twice."""
+    sent = [each for each in of_type(trace.Sent, events) if each.message == "Request"]
+    return len({(each.to[0], each.incarnation.pair) for each in sent}) < len(sent)
+
+
 def computed_twice(events):
     """Return whether a rank has reserved KV pages twice for one request."""
     reserved = [each for each in of_type(trace.Reserved, events) if each.pool == "kv"]
@@ -174,6 +181,8 @@ SIGNS = {
     "write_error": failure("transfer_error"),
     "leg_delay": late_answer,
     "router_lag": late_answer,
+    "leg_repeat": repeated_leg,
+    "link_lag": late_answer,
     "connection_reset": failure("connection_reset"),
     "rejection": failure("declined"),
     "preemption": computed_twice,

@@ -54,9 +54,12 @@ class HostEngine(Engine):
             libfabric.load()
             transport = "nixl"
             settings["options"] = libfabric.OPTIONS | settings.get("options", {})
+        if transport == "mooncake":  # Its writes over TCP stand for those over RDMA.
+            settings["options"] = {"reads": False} | settings.get("options", {})
         names = guide_settings(transport, settings.pop("nic", None)) | {"layout": self.layout}
         options = names["common"].get("options", {}) | settings.get("options", {})
-        names["common"] |= settings | {"options": options}
+        # The engine compares every byte with its request's.
+        names["common"] |= settings | {"options": options, "skip_checks": ["prompt"]}
         code = from_guide(f"On the {side} host").replace("10.0.0.1:8998", self.bootstrap)
         code = code.replace("port=8998", f"port={self.bootstrap.rpartition(':')[2]}")
         if skips_check:
@@ -125,7 +128,8 @@ class HostEngine(Engine):
     def protections(self):
         """Return the protections of the paths from the prefill ranks that decode has looked up."""
         host = self.endpoint.host
-        return {host.data_path(*each).protection for each in list(host.lookups.features)}
+        peers = host.peer_watch.watched.copy()
+        return {host.data_path(peer.name, peer.epoch).protection for peer in peers}
 
     def ways(self):
         """Return the ways in which KV has arrived at decode over NIXL or Mooncake."""

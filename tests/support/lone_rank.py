@@ -4,6 +4,7 @@ This reaches interleavings that are rare in a simulation. Nothing is delivered o
 the test does it. The default room is 7, with the pages 1 and 2.
 """
 
+from itertools import count
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -20,6 +21,7 @@ from kvpoll.statemachine.ranks.messages import (
     Destination,
     KeepAlive,
     Metadata,
+    Receipt,
     Status,
     trace_name,
 )
@@ -29,6 +31,7 @@ from support.part_models import Clock
 
 OWN = Incarnation(7, 0, 0)
 PAGES = (1, 2)
+DIGEST = b"ours"
 ONE_RANK = Sizes()
 
 
@@ -180,6 +183,9 @@ class Prefill(LoneRank):
     def post(self, writer, own, destination, *chunk):
         self.writes.append(RunningWrite(writer, own, destination))
 
+    def digest_of(self, entry, aux):
+        return aux or b""
+
     def admit(self, room=7, attempt=None, **options):
         return self.rank.admit(self.rank.pair_of(room, attempt), **options)
 
@@ -232,6 +238,8 @@ class Decode(LoneRank):
         self.write_guard = guard
         self.changes = []
         self.is_own_prompt = True
+        self.expected = (DIGEST, len(DIGEST))
+        self._publications = count(1)
         self._plan = Plan(prefill, by_room, mla)
         self._path = path or Path()
         super().__init__(Receiver, "D0", profile, **config)
@@ -241,6 +249,12 @@ class Decode(LoneRank):
 
     def path_to(self, peer, epoch):
         return self._path
+
+    def publication_number(self, node, own):
+        return next(self._publications)
+
+    def expected_digest(self, entry):
+        return self.expected
 
     def compares_prompt(self, entry):
         return True
@@ -255,6 +269,10 @@ class Decode(LoneRank):
 
     def admit(self, room=7, attempt=None, engine="P0", dp=None):
         return self.rank.admit(self.rank.pair_of(room, attempt), engine, dp)
+
+    def restart_prefill(self, sizes):
+        """Let the bootstrap server list these sizes from now on."""
+        self._plan = self._plan._replace(sizes=sizes)
 
     def answer_routes(self, epoch=0, **listing):
         """Answer the lookups of topologies and endpoints, and those that follow from them."""
@@ -274,8 +292,21 @@ class Decode(LoneRank):
         self.take_sent()
         return entry
 
-    def gets_status(self, cause=None, bit=0, own=OWN):
-        self.rank.receive(Status(own, bit, "Failed" if cause else "Success", cause))
+    def writer(self, bit=0, own=OWN):
+        """Return the name of a room's prefill rank."""
+        routes = self.rank.routes.get(self.rank.key(own), ())
+        return next((route.node for route in routes if route.bit == bit), "P0")
+
+    def gets_status(self, cause=None, bit=0, own=OWN, **receipt):
+        """Deliver a failure, or else a Success whose receipt is right except for these fields."""
+        node = self.writer(bit, own)
+        if cause:
+            self.rank.receive(Status(own, bit, node, "Failed", cause))
+            return
+        entry = self.rank.entries.get(own.pair)
+        number = entry.publication.number if entry and entry.publication else 0
+        right = Receipt(number, DIGEST)
+        self.rank.receive(Status(own, bit, node, "Success", receipt=right._replace(**receipt)))
 
     def gets_ack(self, bit=0, epoch=0, own=OWN):
-        self.rank.receive(AbortAck(own, bit, epoch))
+        self.rank.receive(AbortAck(own, bit, self.writer(bit, own), epoch))

@@ -40,7 +40,6 @@ class Setup(NamedTuple):
 CACHED = Facts(stays_mapped=True)
 SETUPS = {
     "healthy": Setup(is_healthy=True),
-    "old prefill": Setup(facts=Facts(repeats=False), is_healthy=True),
     "successor": Setup("AB", is_healthy=True, in_turn=True),
     "replicas": Setup("AB", equal_samples=True),
     "cached successor": Setup("AB", facts=CACHED, equal_samples=True, in_turn=True),
@@ -104,6 +103,8 @@ class Library:
 
     def differs(self, request):
         """Return whether the samples that this path reads differ from those of the offer."""
+        if request is None:  # A mutant compares nothing.
+            return False
         owners = {self.owner(region) for region in request.regions}
         if not request.holds_pages:
             return True
@@ -212,10 +213,9 @@ class Request:
             self.repeats += 1
         if step == "complete":
             world.require(self.placed == (True,) * len(self.regions), "wrong bytes")
-        elif step == "fail" or not world.setup.facts.repeats:
+        elif step == "fail":
             is_refused = not world.setup.facts.may_send and NO_FALLBACK in self.answer
-            is_too_old = not world.setup.facts.repeats and step == "send" and world.timeouts
-            world.require(self.is_hit or is_refused or is_too_old, "failed without a fault")
+            world.require(self.is_hit or is_refused, "failed without a fault")
         else:
             may_send = not world.setup.is_healthy or world.timeouts == SILENCES_MAX
             world.require(step != "send" or may_send, "healthy path given up")

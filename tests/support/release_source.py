@@ -18,11 +18,12 @@ COMMITS = (
     "8c2897ef",
     "de251cf4",
     "04520b63",
+    "508f5cee",
 )
 """The releases whose endpoints and bundled scenarios run against today's code."""
 
 LAST_COMMIT = COMMITS[-1]
-LAST_VERSION = "0.8.0"
+LAST_VERSION = "0.9.0"
 """The last release, which the tests on real servers upgrade from and compare with."""
 
 

@@ -18,8 +18,8 @@ class AgentDescriptor(Protocol):
 
     * generation: the number of the agent that it describes (``generations.py``).
     * scratch: the address that connection tests write to; 0 if the agent reaches no host memory.
-    * process: the ``process_id`` of its process; "" from kvpoll 0.3.0 and earlier.
-    * library: its library's release and kind of link; "" from kvpoll 0.8.0 and earlier.
+    * process: the ``process_id`` of its process.
+    * library: its library's release and kind of link.
     """
 
     node: str

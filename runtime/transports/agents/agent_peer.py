@@ -41,7 +41,7 @@ SCRATCH_BYTES: Final = 128
 """Bytes that a connection test reads. Over mlx5, UCX cannot read 64 or fewer from a GPU."""
 
 TEST_WRITE_BYTES: Final = 64
-"""Bytes that a connection test writes. A peer of kvpoll 0.3.0 has no room for more."""
+"""Bytes that a connection test writes."""
 
 IDLE_S: Final = 0.5
 """Time without an answer after which a connection is tested before its next use."""

@@ -155,8 +155,6 @@ class AgentTransport(LibraryTransport):
         own = self._library_in_use()
         if body.library == own:
             return ""
-        if not body.library:
-            return f"; {self.node} has {own}: check that {body.node} has the same"
         return f"; {body.node} has {body.library} and {self.node} has {own}: give both the same"
 
     # -- agents

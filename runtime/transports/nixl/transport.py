@@ -42,7 +42,6 @@ import os
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -54,7 +53,6 @@ from kvpoll.runtime.transports.agents.libraries import release_of, warn_if_newer
 from kvpoll.runtime.transports.agents.mappings import MappingWriter
 from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
-from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake, one_line
 from kvpoll.runtime.transports.nixl import ipc_cache, libfabric, net_devices, protocols
@@ -171,9 +169,6 @@ class NixlTransport(TwoPathTransport):
         # Decode's reading agents, by generation and by whether they may map memory.
         self._reading: dict[tuple[int, bool], Agent] = {}
         self._starting = threading.Lock()
-
-    def capabilities(self) -> Capabilities:
-        return replace(super().capabilities(), write_hazard=self._write_hazard)
 
     # -- startup
 

@@ -52,7 +52,6 @@ class ReadSource(MappingSource, Protocol):
 
     def reading_agent(self, generation: int, maps: bool = True) -> Agent: ...
     def mapping_key(self, body: Any, generation: int) -> str | None: ...
-    def withhold_links(self, node: str) -> None: ...
     def sample_space(self, nbytes: int) -> Region: ...
     def note_path(self, node: str, epoch: int, way: Way, reason: str) -> None: ...
 
@@ -115,14 +114,12 @@ class CheckingPeer(AgentPeer):
 
         key = transport.mapping_key(body, generation) if maps else None
         self._claim = None if key is None else claim_of(body, key)
-        can_repeat = bool(body.process)  # A prefill of 0.3.0 lacks both that field and the ability.
         facts = Facts(
-            repeats=can_repeat,
             claim=self._claim,
             stays_mapped=transport.keeps_mappings,
             leak=transport.leak,
             read_bytes_min=transport.read_bytes_min,
-            has_detour=transport.has_detour and can_repeat and key is not None,
+            has_detour=transport.has_detour and key is not None,
             may_send=transport.may_send,
         )
         self._path_check = PathCheck[Samples](self, CLAIMS, facts)
@@ -202,8 +199,6 @@ class CheckingPeer(AgentPeer):
             reason = f"{self.detour_reason}; over RDMA: {reason}"
         reason += self.transport.mismatch(self.body)
         self._note_path("tcp" if self.transport.may_send else "refused", reason)
-        if not self.body.process:
-            self.transport.withhold_links(self.body.node)
 
     def on_failed(self, error: Exception) -> None:
         if self._maps:

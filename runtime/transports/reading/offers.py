@@ -58,11 +58,9 @@ LATE_READS_S: Final = 10.0
 class Invitation(wire.Descriptor):
     """Where a decode rank takes offers.
 
-    proves: it tests each path before it reads, as every release after 0.3.0 does.
-    links: where it expects reads to work. They decide only if one side is of 0.3.0.
+    proves: it checks a path, and reads. Otherwise prefill sends the bytes.
     """
 
-    links: tuple[str, ...] = ()
     proves: bool = False
 
 
@@ -90,10 +88,7 @@ class Offer(wire.Frame, frozen=True):
 
 
 class SendingPeer(TcpPeer):
-    """A decode rank that has asked for offers, and the base of ``OfferPeer``.
-
-    Used by itself, it sends the bytes to a rank of 0.3.0 that shares no link.
-    """
+    """A decode rank that has asked for the bytes in tcp's frames, and the base of ``OfferPeer``."""
 
     # No fence of decode ends this connection, so its generation is never among the closed ones.
     generation = sys.maxsize

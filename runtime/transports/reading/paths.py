@@ -2,7 +2,8 @@
 
 Through a NIC, prefill writes (``agents/generations.py``). A writer that has mapped decode's memory,
 as over NVLink or CUDA IPC, could not be fenced. So there prefill offers and decode reads
-(``offers.py``, ``reads.py``).
+(``offers.py``, ``reads.py``). Where the library has only TCP and its writes could reach decode's
+successor, prefill sends the bytes over the connection for offers.
 
 Whether the library could map the memory is inferred from its settings, and assumed if in doubt.
 ``statemachine.ranks.fence.protection`` then chooses for each prefill rank. Whether a read works is
@@ -58,7 +59,7 @@ from kvpoll.spec.vocabulary import Incarnation
 OFFERS: Final = "offers_pages"
 GPU_ONLY: Final = "reaches_only_gpu_memory"
 MACHINE: Final = "machine="
-"""Features in a prefill rank's registration."""
+"""Features in a prefill rank's registration. Only a decode of 0.9.0 looks for ``OFFERS``."""
 
 KEPT: Final = "the GPU memory of a prefill that has died stays allocated until this decode restarts"
 
@@ -75,8 +76,6 @@ PATHS_MAX: Final = 4096
 
 ANY_EPOCH: Final = -1
 """Stands for all instances of a prefill rank, in the table of paths."""
-
-_log = logging.getLogger("kvpoll.runtime")
 
 
 class Mapper(NamedTuple):
@@ -168,7 +167,6 @@ class TwoPathTransport(AgentTransport):
         self._writer_id = os.urandom(8)
         self.on_leftovers: Callable[[int], None] = lambda generation: None
         self._log = Moments(node, epoch)
-        self._unreadable: set[str] = set()  # Prefill ranks of 0.3.0 from which a read has failed.
         self._written: set[int] = set()  # The generations that a writer was invited to.
 
         self._lock = threading.Lock()  # It guards the next two, which reading threads change.
@@ -176,7 +174,12 @@ class TwoPathTransport(AgentTransport):
         self._next_sample_offset = SCRATCH_BYTES
 
     def capabilities(self) -> Capabilities:
-        return replace(super().capabilities(), reads=self, paths=self._paths_by_node)
+        return replace(
+            super().capabilities(),
+            reads=self,
+            paths=self._paths_by_node,
+            write_hazard=self._write_hazard,
+        )
 
     # -- for subclasses
 
@@ -189,10 +192,7 @@ class TwoPathTransport(AgentTransport):
         """Return the first and last port that the environment allows the library, or ""."""
 
     def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
-        """Return names for the links on which the library may be able to read.
-
-        With a peer of 0.3.0, decode reads if both have a name in common.
-        """
+        """Return names for the links on which the library may be able to read."""
         return ("any",)
 
     @abstractmethod
@@ -201,6 +201,14 @@ class TwoPathTransport(AgentTransport):
 
         ``agents/mappings.py`` says why that matters.
         """
+
+    def _write_hazard(self) -> str | None:
+        """Return why the library should not write to this rank, or None."""
+        return None
+
+    def _reason_to_send(self) -> str | None:
+        """Return why prefill should send the bytes, although decode could read them; or None."""
+        return None
 
     def _data_address(self, advertised: str) -> str:
         """Return where decode takes offers and the fallback's bytes, given its usual address."""
@@ -250,7 +258,7 @@ class TwoPathTransport(AgentTransport):
         self.links = self._find_links(regions)
         if is_first and self.is_written_to:
             self._prepare_decode(regions)
-        if self.reader is not None:
+        if self.reader is not None and self._reason_to_send() is None:
             self._prepare_reads(regions, generation)
         return body
 
@@ -264,7 +272,8 @@ class TwoPathTransport(AgentTransport):
             watch_captures(torch_with_cuda("CUDA memory").cuda.CUDAGraph)
         # GPU memory is also read without a mapper, from a prefill with a larger TP size.
         may_need_reads = self.always_reads or self._mapper is not None or self.on_device.any()
-        if self._may_read and self.pinned is not None and may_need_reads:
+        takes_offers = may_need_reads or self._write_hazard() is not None
+        if self._may_read and self.pinned is not None and takes_offers:
             self._start_reader(regions)
         elif not self.reaches_host:
             raise TransportError(
@@ -278,7 +287,6 @@ class TwoPathTransport(AgentTransport):
         self.reader = Reader(self, Space.of(regions), host, self._offer_ports())
         # The callback is assigned later, so it has to be looked up at each call.
         self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
-        self.reader.on_unoffered = self._note_unoffered
 
     def _offer_ports(self) -> list[int]:
         """Return ports from the library's range, which a firewall lets through; or [0] for any."""
@@ -309,17 +317,8 @@ class TwoPathTransport(AgentTransport):
                 "data_path", level=level, peer=node, transport=self.name, way=way, reason=reason
             )
 
-    def _note_unoffered(self, node: str, epoch: int) -> None:
-        """Record the path of a prefill of 0.3.0 that sends bytes. No path check would record it."""
-        if self.leak:
-            self.note_path(node, epoch, "tcp", self.leak)
-
     def _paths_by_node(self) -> dict[str, PathTaken]:
         return {node: path for (node, _), path in self._paths.copy().items()}
-
-    def withhold_links(self, node: str) -> None:
-        """Have a prefill rank of 0.3.0 send the bytes of its further requests."""
-        self._unreadable.add(node)
 
     def sample_space(self, nbytes: int) -> Region:
         """Return the next piece of the scratch memory, which is used as a ring.
@@ -366,12 +365,13 @@ class TwoPathTransport(AgentTransport):
         self.reader.stop(incarnation, then)
 
     def invite_offers(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
-        """Return the descriptor with which ``node`` offers pages that this generation reads."""
+        """Return the descriptor with which ``node`` offers or sends pages to this generation."""
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
         receiver = self.reader.receiver
-        # Without a link in common, a prefill of 0.3.0 sends the bytes.
-        wants_bytes = self.may_send and (self.leak or node in self._unreadable)
+        reason_to_send = self._reason_to_send()
+        if reason_to_send is not None:
+            self.note_path(node, ANY_EPOCH, way="sends", reason=reason_to_send)
         invitation = Invitation(
             node=self.node,
             epoch=self.epoch,
@@ -380,8 +380,7 @@ class TwoPathTransport(AgentTransport):
             cookie=receiver.secret_of(node),
             sizes=self.space.sizes.tolist(),
             on_device=tuple(np.flatnonzero(self.on_device).tolist()),
-            links=() if wants_bytes else self.links,
-            proves=True,
+            proves=reason_to_send is None,
         )
         return encode(self._invitation_name, invitation)
 
@@ -398,7 +397,6 @@ class TwoPathTransport(AgentTransport):
 
     def disconnect(self, node: str, epoch: int) -> None:
         super().disconnect(node, epoch)
-        self._unreadable.discard(node)
         with self._lock:
             self._paths.pop((node, epoch), None)
             self._paths.pop((node, ANY_EPOCH), None)
@@ -480,13 +478,7 @@ class TwoPathTransport(AgentTransport):
                 f"{self.name}: to be offered, each region of GPU memory must keep its tensor"
             )
         hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer_id)
-        shares_link = not set(self.links).isdisjoint(body.links)
-        if body.proves or shares_link:
-            return OfferPeer(self, body, hello)
-        _log.warning(
-            "%s: neither RDMA nor NVLink leads to %s, so its KV goes over tcp", self.node, body.node
-        )
-        return SendingPeer(self, body, hello)
+        return (OfferPeer if body.proves else SendingPeer)(self, body, hello)
 
 
 def _is_allowed(option: bool | None) -> bool:

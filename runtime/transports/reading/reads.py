@@ -62,8 +62,6 @@ class Reader:
     * ports: it listens at the first free one of these.
     * on_leftovers: called with a generation whose agent still has connections or mappings of an
       agent that is gone.
-    * on_unoffered: called with a prefill rank and its epoch, for each frame of bytes that precedes
-      its first offer.
     """
 
     def __init__(
@@ -73,7 +71,6 @@ class Reader:
         self._space = space
         self.pinned = transport.pinned
         self.on_leftovers: Callable[[int], None] = lambda generation: None
-        self.on_unoffered: Callable[[str, int], None] = lambda node, epoch: None
         self._lock = threading.RLock()
         self._posted = PostedWrites(wake=self._report)
         self._table = Reads[_OpenOffer](
@@ -260,8 +257,6 @@ class _OfferLane(ReceivingLane):
         assert isinstance(frame, Offer)
         carries_bytes = not frame.source and not frame.grids
         if carries_bytes:
-            if not self.agent:
-                self._reader.on_unoffered(self.node, self.epoch)
             super()._serve(frame, allows)
             return
         self.agent = frame.agent or self.agent

@@ -134,7 +134,8 @@ class Listener:
     def _receive(self, selector: selectors.BaseSelector, client: _Client) -> None:
         try:
             message = client.connection.recv(MESSAGE_MAX)
-        except BlockingIOError:
+        except (BlockingIOError, ConnectionResetError):
+            # A writer that closes with our answer unread causes a reset, which precedes its BYE.
             return
         except OSError:
             message = b""

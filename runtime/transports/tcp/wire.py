@@ -31,7 +31,7 @@ class Descriptor(Body):
     * host, port: where it listens.
     * cookie: the secret that admits a writer.
     * sizes: the bytes of each region.
-    * on_device: the regions for which a frame may have a grid. kvpoll 0.2.0 names none.
+    * on_device: the regions for which a frame may have a grid.
     """
 
     host: str

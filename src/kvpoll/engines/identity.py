@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
+from kvpoll.engines import configuration
 from kvpoll.engines.weights import checkpoints
 from kvpoll.engines.weights.file_weights import Update as Update
 from kvpoll.engines.weights.file_weights import Weights as Weights
@@ -35,11 +36,14 @@ ones.
 
 ATTENTION_TENSOR: Final = re.compile(r"attn|attention|mixer")
 ROPE_KEY: Final = re.compile(r"rope|rotary|alibi|position_embedding_type")
+LENGTH_SCALED_ROPE: Final = re.compile(r"'(longrope|su|dynamic)'")
+"""The kinds of RoPE whose factors depend on ``max_position_embeddings``."""
+
 MATH_KEY: Final = re.compile(
     r"window|layer_types|chunk_size|_eps|scal|multiplier|softcap|hidden_act|qk_norm|per_tok"
 )
-"""The keys of a Hugging Face configuration that change the KV cache, but neither its shape nor the
-weights.
+"""The keys of a Hugging Face configuration that have a trait of their own, which is all that a peer
+of release 0.9.0 compares besides RoPE. ``configuration`` covers the others.
 """
 
 DIGEST_BYTES: Final = 32
@@ -61,19 +65,22 @@ def identify(
     path: str,
     revision: str | None = None,
     cache: str | None = None,
+    outer: Mapping[str, Any] | None = None,
 ) -> Identity:
     """Describe the served model. The option ``model`` replaces all of it but the RoPE settings.
 
-    config: its Hugging Face configuration, with overrides.
+    config: the Hugging Face configuration of its text model, with overrides.
     context: the longest sequence that the server accepts.
     path: its folder, or its name on Hugging Face.
     cache: where the engine downloads to.
+    outer: the configuration of the whole model, which may have more than the text model.
     """
     rope = ("RoPE configuration", described(_rope(config, context)))
     if given.get("model"):
         return Identity(weights=str(given["model"])[:MODEL_CHARS_MAX], traits=(rope,))
     math_settings = {key: config[key] for key in config if MATH_KEY.search(key)}
     traits = [rope, ("model configuration", described(math_settings))]
+    traits += configuration.traits(_other_settings(config, outer))
     samples = checkpoints.ranges(path, revision, cache)
     # A fine-tune often changes only some projections of the attention, which an even sample can
     # miss.
@@ -93,6 +100,18 @@ def described(settings: Mapping[str, object]) -> str:
     if len(text) <= 120:
         return text
     return f"{text[:100]}... #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+
+
+def _other_settings(config: Mapping[str, Any], outer: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the settings that ``ROPE_KEY`` and ``MATH_KEY`` leave out."""
+    found = {
+        key: config[key] for key in config if not (ROPE_KEY.search(key) or MATH_KEY.search(key))
+    }
+    if LENGTH_SCALED_ROPE.search(str(_rope(config, 0))):
+        found["rope_length"] = config.get("max_position_embeddings")
+    if outer is not None and outer != config:
+        found["outer"] = outer
+    return found
 
 
 def _rope(config: Mapping[str, Any], context: int) -> dict[str, object]:

@@ -9,8 +9,8 @@ missing name turns off: a server that uses the feature is refused (``require``),
 starts. The adapter asks ``has`` before it touches a feature that it can do without. A name that
 tells whether a feature is in use is never part of that feature.
 
-Every other name that the adapter touches is a ``Use``. If one is missing, a warning at startup
-names it.
+Every other name that the adapter touches is a ``Use``, listed under its purpose. A missing one
+refuses the release too, unless its purpose belongs to a feature, or is declared ``harmless``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import ast
 import inspect
 import logging
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
@@ -39,6 +39,7 @@ class Feature:
     * name: its name in messages, such as "LoRA adapters".
     * remedy: how to run without it, such as "drop --enable-lora"; "" if no server requires it.
     * members, if_present: as in ``Internals``.
+    * purposes: the keys of ``Internals.uses`` whose names only this feature needs.
 
     A name that is listed here does not refuse the release even if a file of the adapter imports it,
     so import that file only if the feature is there.
@@ -48,6 +49,7 @@ class Feature:
     remedy: str
     members: Members
     if_present: Mapping[str, Members] = field(default_factory=dict)
+    purposes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -62,6 +64,8 @@ class Internals:
     * if_present: members that are needed only if the release has the member that is their key.
     * features: the parts that a missing name turns off.
     * uses: all other names, by what the adapter needs them for.
+    * harmless: the keys of ``uses`` on which right KV does not depend. A name that is missing there
+      gives only a warning.
     """
 
     engine: str
@@ -71,6 +75,10 @@ class Internals:
     if_present: Mapping[str, Members] = field(default_factory=dict)
     features: Sequence[Feature] = ()
     uses: Mapping[str, Sequence[Use]] = field(default_factory=dict)
+    harmless: Collection[str] = ()
+    _missing: dict[str, list[str]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
     _lacking: dict[Feature, list[str]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -78,7 +86,7 @@ class Internals:
     def check(self, version: str, log: logging.Logger, problems: Iterable[str] = ()) -> None:
         """Raise BadInput, naming all missing members and the caller's own ``problems``, if any.
 
-        A feature that is off, a missing name of ``uses`` and an untested release give warnings.
+        A feature that is off, a ``harmless`` missing name and an untested release give warnings.
         """
         optional = {
             name
@@ -88,13 +96,19 @@ class Internals:
         }
         imported = dict.fromkeys((name for name in self.imports() if name not in optional), ())
         found = [*_problems(imported | dict(self.members), self.if_present), *problems]
+        missing = self._missing_uses(version)
+        self._missing.clear()
+        self._missing.update(missing)
         self._lacking.clear()
         off = [feature for feature in self.features if not self.has(feature)]
         _source.cache_clear()
-        missing = self._missing_uses(version)
+        of_features = {purpose for feature in self.features for purpose in feature.purposes}
         for purpose, names in missing.items():
-            text = "kvpoll has not found %s in %s %s, so this may not work: %s"
-            log.warning(text, ", ".join(names), self.engine, version, purpose)
+            if purpose in self.harmless:
+                text = "kvpoll has not found %s in %s %s, so this may not work: %s"
+                log.warning(text, ", ".join(names), self.engine, version, purpose)
+            elif purpose not in of_features:
+                found += self._problems_of(purpose)
         if found:
             raise self.refusal(version, found)
         for feature in off:
@@ -131,10 +145,16 @@ class Internals:
         forget_sources()
         return missing
 
+    def _problems_of(self, purpose: str) -> list[str]:
+        """Return the names for this purpose that the last ``check`` has not found."""
+        return [f"{name} is missing, for {purpose}" for name in self._missing.get(purpose, ())]
+
     def lacks(self, feature: Feature) -> list[str]:
         """Return what is wrong with a feature's members. The result is cached until ``check``."""
         if feature not in self._lacking:
-            self._lacking[feature] = _problems(feature.members, feature.if_present)
+            self._lacking[feature] = _problems(feature.members, feature.if_present) + [
+                problem for purpose in feature.purposes for problem in self._problems_of(purpose)
+            ]
         return self._lacking[feature]
 
     def has(self, feature: Feature) -> bool:

@@ -178,7 +178,8 @@ def check_node(given: Mapping[str, Any], first_machine: str) -> None:
     if first_machine != socket.gethostname() and is_loopback(host(given)):
         raise BadInput(
             f"this server spans several nodes, and kvpoll listens on {host(given)}; "
-            "set the options host (such as 0.0.0.0), secret_file and token_file on every node"
+            "set the options host (such as 0.0.0.0), secret_file, token_file and allowed_prefills "
+            "on every node"
         )
 
 
@@ -244,7 +245,6 @@ def settings(
         epoch=place.epoch,
         follows_room=place.follows_room,
         cp=place.cp,
-        on_pages_free="0.4",
         **more,
     )
 

@@ -1,4 +1,4 @@
-"""The rows of an adapter's table of internals that give a warning, and the lookup of their names.
+"""The rows of an adapter's table of the internals that it uses, and the lookup of their names.
 
 An adapter that reads an attribute with a default cannot tell a release that never had it from one
 that has renamed it. So each row states which releases have its names.

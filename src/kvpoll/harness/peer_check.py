@@ -25,6 +25,7 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.memory import PROBE
 from kvpoll.runtime.hosting.probes import LIMIT_S as WRITE_LIMIT_S
 from kvpoll.runtime.hosting.probes import PROBE_ROOM
+from kvpoll.runtime.hosting.releases import UNREPORTED, refusal
 from kvpoll.runtime.system.addresses import (
     Address,
     advertised,
@@ -228,7 +229,10 @@ class PeerCheck:
                 f"or has a wire version other than {wire.VERSION}"
             )
         self._transport = self._probe(self._ranks[0], b"", STEP_LIMIT_S)
-        release = ", ".join(self._releases) or "0.1.0"
+        for each in self._releases or [UNREPORTED]:
+            if problem := refusal("prefill", each):
+                raise Failed(problem)
+        release = ", ".join(self._releases)
         return (
             f"every rank reaches {self._advertised}; prefill runs kvpoll {release}, "
             f"this is {RELEASE}"
@@ -237,7 +241,7 @@ class PeerCheck:
     def _receive_pattern(self) -> str:
         name = self._transport
         if name is None:
-            raise Skipped("prefill is too old to write a test pattern")
+            raise Skipped("prefill has not named its transport")
         if name not in transports.installed_names():
             raise Skipped(f"prefill uses the transport {name}; install its package here too")
         if not transports.properties_of(name).moves_host_memory:

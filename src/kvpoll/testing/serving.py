@@ -65,7 +65,9 @@ class Serving:
             )
             self._transfer = self.endpoint.admit(1)
         else:
-            self.endpoint = DecodeEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested))
+            self.endpoint = DecodeEndpoint(
+                Settings(LAYOUT, pool=self._pool, transport=Tested, skip_checks=["prompt"])
+            )
             self._transfer = self.endpoint.admit(1, bootstrap)
 
     def close(self) -> None:

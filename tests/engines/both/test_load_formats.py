@@ -82,4 +82,4 @@ def test_equal_weights_are_served_and_others_are_refused(pairs, model, name, tmp
             assert isinstance(tokens, list) and shortfall(model, prompt(40), tokens) < ROUNDING
             assert isinstance(answered(other, prompt(40, "other"), 4), str)
             log = decode.log.read_text()
-            assert "they differ in: attention;" in log and "without comparing" not in log
+            assert "they differ in: attention;" in log

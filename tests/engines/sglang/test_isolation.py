@@ -148,7 +148,7 @@ def fleet(
 
 
 def test_nixl_and_mooncake_listen_in_the_range_of_their_variables(fleet: Fleet) -> None:
-    wanted = {"tcp": 0, "nixl": 1, "mooncake": 2}[fleet.healthy.options["transport"]]
+    wanted = {"tcp": 0, "nixl": 1, "mooncake": 3}[fleet.healthy.options["transport"]]
     assert len(listening(fleet.healthy.decode) & set(DATA_PORTS)) == wanted
 
 

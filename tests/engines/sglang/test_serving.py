@@ -192,7 +192,7 @@ def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair
             and receiver.cause.startswith("recompute_failed")
             and says in receiver.cause
         )
-        assert receiver.transfer.wait_pages_free(30)
+        assert receiver.transfer.wait_pages_returned(30)
 
 
 def test_decode_gets_only_what_it_has_not_in_its_cache(pair: Pair, other_decode: Any) -> None:

@@ -52,7 +52,7 @@ def sides():
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         PrefillEndpoint(Settings(layout, bootstrap=server.address)) as prefill,
-        DecodeEndpoint(Settings(layout)) as decode,
+        DecodeEndpoint(Settings(layout, skip_checks=["prompt"])) as decode,
     ):
         prefill.wait_registered(LIMIT_S)
         with decode.admit(99, server.address) as first:

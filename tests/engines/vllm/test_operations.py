@@ -17,7 +17,7 @@ import requests
 from engines.support.asking import alone, answered, counting, is_free, settled_transfers
 from engines.support.guides import commands
 from engines.vllm.support.sidecar import NUMBERS, sidecar
-from support import processes
+from support.release_source import LAST_COMMIT, unpacked
 from support.waiting import until
 
 from kvpoll.harness.servers.server import Launch, Server, Tokens, prompt, running
@@ -105,32 +105,20 @@ def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> 
     assert fault not in FAILING or (server.transfers() - before)["internal_error"] == 1
 
 
-@pytest.mark.parametrize(("commit", "lacks"), [("64d13b9", "room_id"), ("5966bdc", "kv_tokens")])
-def test_a_released_server_works_beside_this_one(
-    pair: VLLMPair, tmp_path: Path, commit: str, lacks: str
-) -> None:
-    """Except as a prefill of 64d13b9, which refuses aux rows of another size. Decode then computes
-    the prompt.
-    """
-    processes.run(["git", "-C", CHECKOUT, "archive", "--output", tmp_path / "release.tar", commit])
-    processes.run(["tar", "-x", "-f", "release.tar"], cwd=tmp_path)
+def test_the_last_release_works_beside_this_one(pair: VLLMPair, tmp_path: Path) -> None:
+    launch = Launch(source=str(unpacked(LAST_COMMIT, tmp_path) / "src"))
     transfer = {
         "kv_connector": "KvpollConnector",
         "kv_connector_module_path": "kvpoll.engines.vllm",
         "kv_role": "kv_both",
     }
-    with running(
-        VLLM("released", pair.model, tmp_path, transfer, [], Launch(source=str(tmp_path / "src")))
-    ) as released:
-        first = asyncio.run(released.complete(prompt(20), 1, {"do_remote_decode": True}))
-        assert lacks not in first["kv_transfer_params"], "this is not the released code"
+    with running(VLLM("released", pair.model, tmp_path, transfer, [], launch)) as released:
         for prefill, decode, numbers in (
             (pair.prefill, released, "go"),
             (released, pair.decode, "exact"),
         ):
-            prompts = [prompt(70, f"{commit}{numbers}{at}") for at in range(3)]
-            cause = "layout_mismatch" if prefill is released and commit == "64d13b9" else "ok"
-            with counting(decode, {cause: len(prompts)}):
+            prompts = [prompt(70, f"released{numbers}{at}") for at in range(3)]
+            with counting(decode, {"ok": len(prompts)}):
                 got = [through_proxy(prefill, decode, numbers, each) for each in prompts]
             assert got == [alone(pair, each, COUNT) for each in prompts]
 

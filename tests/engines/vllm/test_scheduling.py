@@ -28,6 +28,7 @@ from vllm.v1.request import RequestStatus
 from kvpoll.engines import identity
 from kvpoll.fuzzing.vllm.connectors import PARTNER
 from kvpoll.harness.servers.server import Tokens, prompt
+from kvpoll.spec.source import BadInput
 
 pytestmark = pytest.mark.ci
 
@@ -614,7 +615,7 @@ def test_a_busy_decode_has_the_first_token_in_its_third_step_and_may_reuse_the_b
         assert "a" in decode.ended and is_served(decode, "a")
         decode.add("b", asked["b"], told["b"])
         decode.step()
-        assert set(blocks) & set(receiver.awaited["b"][0][0]) and not first.pages_free
+        assert set(blocks) & set(receiver.awaited["b"][0][0]) and not first.has_returned_pages
     run(lambda: "b" in decode.ended)
     assert is_served(decode, "b") and transfers(decode) == {"ok": 2}
 
@@ -663,3 +664,10 @@ def test_a_load_whose_endpoint_closes_before_the_commit_is_recomputed(start: Sta
         run(lambda: "r" in decode.ended and not decode.held)
     closing.assert_called_once()
     assert is_served(decode, "r") and not decode.loaded["r"]
+
+
+def test_an_engine_whose_worker_is_not_found_needs_a_label(start: Start) -> None:
+    """These ranks are no workers of vLLM, so kvpoll could not follow an update of their weights."""
+    with pytest.raises(BadInput, match=r"has not found vLLM's worker.*set the option model"):
+        start("decode", options={"model": ""})
+    start("decode", options={"model": "tiny"})

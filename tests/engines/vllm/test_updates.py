@@ -142,6 +142,19 @@ def test_kv_of_the_old_weights_is_refused_after_both_were_updated(
     assert "weights of the model differs" in refusal(pair, asked, told)
 
 
+def test_a_fine_tune_of_a_few_tokens_is_noticed(
+    pair: VLLMPair, model: Path, tmp_path: Path
+) -> None:
+    tuned = shutil.copytree(model, tmp_path / "tuned")
+    tensors = load_file(model / "model.safetensors")
+    tensors["model.embed_tokens.weight"][900:902] *= 2
+    save_file(tensors, tuned / "model.safetensors")
+    reload(pair.prefill, tuned)
+    assert "they differ in: embeddings;" in refusal(pair)
+    reload(pair.decode, tuned)
+    assert is_served(pair)
+
+
 def test_no_kv_is_used_during_an_update(pair: VLLMPair) -> None:
     post(pair.decode, "start_weight_update")
     assert "decode updated them during this request" in refusal(pair)
@@ -163,7 +176,7 @@ def test_weights_that_were_written_unseen_are_left_to_the_version(
             assert "prefill has replaced the weights that the other server still has" in refusal(
                 pair
             )
-    assert is_served(pair) and "serves without comparing the weights" in pair.decode.log.read_text()
+    assert "kvpoll cannot compare: " in refusal(pair)
     until(
         lambda: (
             "kvpoll_uncompared_weights_total{"
@@ -249,7 +262,6 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         continuation = pair.decode.complete(asked + first, COUNT - 1, cache_salt="alone")
         others = pair.tokens(asyncio.run(continuation))
         assert answered(pair, asked, COUNT) == first + others
-        assert "without comparing" not in pair.decode.log.read_text()
 
 
 def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwards(
@@ -298,6 +310,6 @@ def test_ranks_that_read_only_their_own_experts_match_a_server_that_has_all(tmp_
             "kv_both",
         )
     ) as pair:
-        assert is_served(pair) and "without comparing" not in pair.decode.log.read_text()
+        assert is_served(pair)
         reload(pair.decode, tuned)
         assert "they differ in: experts;" in refusal(pair)

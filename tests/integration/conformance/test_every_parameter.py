@@ -23,6 +23,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning
 VALUES = {
     "at_s": (2, 5),
     "for_s": (0.5, 140),
+    "abort_s": (0, 0.001),
     "activity": ("listener", "transfer"),
     "after_s": (0.1, 0.5),
     "amnesia": (True, False),
@@ -83,6 +84,7 @@ SETTINGS = {
     ("message_reorder", "target"): {"fault": {"target": "D0"}},
     ("message_reorder", "for_s"): {"fault": {"target": "D0"}},
     ("router_lag", "cancel_s"): REJECTED_LEG | {"topology": {"avoids_draining": False}},
+    ("leg_repeat", "shift"): {"topology": {"decode": {"count": 2}}},
     ("router_lag", "failover_s"): REJECTED_LEG,
 }  # fmt: skip
 """What else a scenario needs so that a parameter can matter."""
@@ -138,7 +140,8 @@ OF_REQUESTS += ["dp_override", "room_reuse"]
 
 def keys_of(tool):
     keys = [f"{kind}.{parameter}" for kind in kinds_of(tool) for parameter in table()[kind].uses]
-    return [key for key in keys if key != "router_lag.target"]  # That has only one value.
+    # These have only one value.
+    return [key for key in keys if key not in ("router_lag.target", "leg_repeat.target")]
 
 
 @pytest.mark.parametrize(

@@ -85,8 +85,12 @@ class Engines:
                 prefill.pool.put(0, "k", attempt, np.full(layout.page_bytes, 1 + attempt, np.uint8))
             prefill.wait_registered(LIMIT_S)
             self.prefills.append(prefill)
-        self.decode = stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS)))
-        self.spare = stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS)))
+        self.decode = stack.enter_context(
+            DecodeEndpoint(Settings(layout, numbers=NUMBERS, skip_checks=["prompt"]))
+        )
+        self.spare = stack.enter_context(
+            DecodeEndpoint(Settings(layout, numbers=NUMBERS, skip_checks=["prompt"]))
+        )
         self.draining = stack.enter_context(DecodeEndpoint(Settings(layout, numbers=NUMBERS)))
         self.draining.drain(LIMIT_S)
         # A rank learns from its first request how its engine works. Without this one, an outcome

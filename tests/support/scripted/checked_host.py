@@ -252,8 +252,6 @@ class CheckedHost:
         has_cleared_row = destination.row in self.worker.cleared_rows
         if list(destination.pages) != expected_pages or has_cleared_row != needs_row:
             return False
-        if destination.asks_first and not self.path_to(to, addressed.epoch).can_ask:
-            return False
         return self.fences or not (destination.asks_first or destination.is_read)
 
     def request(self, node, engine, route, detail, repeat, reply):

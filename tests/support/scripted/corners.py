@@ -131,7 +131,7 @@ def _calls_without_effect():
         ),
         (
             "the exit of an unknown peer",
-            lambda rank: (rank.peers.closing("D0", 5), rank.peers.ended("D0", 5)),
+            lambda rank: (rank.peers.closing("D0", 5), rank.peers.engine_ended("D0", 5)),
         ),
         ("a message from another address", lambda rank: rank.peers.heard("D0", 5, "elsewhere")),
     ):
@@ -291,7 +291,7 @@ def lost_for_good():
         max_sent={"Leaving": 1},
         breaks=["R1"],
     )
-    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))]
+    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.engine_ended("P0", 0))]
     legs = [prefill_leg(ends=NO_RESULT, gap_s=9), decode_leg(fails="prefill_.*", by_s=1.3)]
     crashes = [crash("P0", at_s=1, for_s=500)]
     yield Case(
@@ -335,7 +335,7 @@ def peer_names():
         calls=renamed,
     )
     for is_fresh in (False, True):
-        calls = [on_rank("D0", 1, lambda rank: rank.peers.ended("P0", 0))]
+        calls = [on_rank("D0", 1, lambda rank: rank.peers.engine_ended("P0", 0))]
         calls += [
             on_rank(
                 "D0",
@@ -365,11 +365,11 @@ def ended_peers():
     yield Case(
         "an ended decode publishes",
         legs,
-        calls=[on_rank("P0", 1, lambda rank: rank.peers.ended("D0", 0))],
+        calls=[on_rank("P0", 1, lambda rank: rank.peers.engine_ended("D0", 0))],
     )
     for name, call in (
         ("is lost", lambda rank: rank.suspect("P0")),
-        ("has ended", lambda rank: rank.peers.ended("P0", 0)),
+        ("has ended", lambda rank: rank.peers.engine_ended("P0", 0)),
     ):
         legs = [
             prefill_leg(ends=ANY_RESULT, by_s=9, wait_s=5),

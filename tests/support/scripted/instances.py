@@ -61,7 +61,7 @@ def _successors_of_prefill():
             max_sent={"Abort": 3 if shape == "pair" else 5},
             silent_from_s=down_s + 7,
         )
-        exits = [Timed(1.2, lambda cluster: cluster.rank("D0").peers.ended("P0", 0))]
+        exits = [Timed(1.2, lambda cluster: cluster.rank("D0").peers.engine_ended("P0", 0))]
         legs = [*before, replace(during, by_s=1.3), *after]
         yield Case(
             f"a successor at a new address is found after {where}",

@@ -45,7 +45,7 @@ class Part(Job):
         return DecodeTransfer if self.leg.is_decode else Part
 
     @property
-    def pages_free(self):
+    def pages_reusable(self):
         return not self.lent
 
     def poll(self):

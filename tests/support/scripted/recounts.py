@@ -28,7 +28,7 @@ LASTING = {
     # Tables by peer.
     "peers", "_mappings", "_endpoints", "_topology", "_attempts", "_found",
     # Tables by room, each with a size limit.
-    "_forgotten", "deleted", "dropped",
+    "_forgotten", "deleted", "dropped", "failed", "doubtful", "recent", "older",
 }  # fmt: skip
 """The attributes that need not be empty on an idle rank."""
 

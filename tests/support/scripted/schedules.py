@@ -37,7 +37,7 @@ REGISTER = "POST /register_dp_rank"
 
 
 def _ignore_keep_alives(rank):
-    rank.inbox.receive_keep_alive = lambda message: None
+    rank.inbox.receive_keep_alive = lambda own, message: None
 
 
 def keep_alives():
@@ -359,7 +359,7 @@ def exits():
         facts=[on_rank("D0", 15, lambda rank: not rank.is_drained)],
     )
     for retry_s, until_s in ((0, 6), (0.2, 1.5)):
-        calls = [on_rank("P0", until_s, lambda rank: rank.peers.ended("D0", 0))]
+        calls = [on_rank("P0", until_s, lambda rank: rank.peers.engine_ended("D0", 0))]
         faults = [
             fault("write_unsettled", "P0", at_s=0, for_s=1, share=1.0),
             crash("D0", at_s=1, for_s=50),
@@ -395,7 +395,7 @@ def moved_prefills():
             host=NEW_ADDRESS,
             sends=[Sends("D0", GET, from_s=down_s + 6, until_s=99, count=0)],
         )
-    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))]
+    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.engine_ended("P0", 0))]
     crashes = [crash("P0", at_s=1, for_s=50)]
     yield Case(
         "nobody looks for the successor of a success",
@@ -433,7 +433,7 @@ def odd_moments():
         decode_leg(fails="aborted", by_s=126, at_s=125, wait_s=50),
     ]
     yield Case("a hung prefill still reports a failure", legs, calls=hangs)
-    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))]
+    ended = [on_rank("D0", 1.2, lambda rank: rank.peers.engine_ended("P0", 0))]
     crashes = [crash("P0", at_s=1, for_s=3)]
     yield Case(
         "a successor is told once and again for the gap in its serials",

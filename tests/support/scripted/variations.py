@@ -167,7 +167,7 @@ def _scheduled_functions():
     legs = both_legs(at_s=0, room=0, gap_s=9)
     lost = Case("", legs, topology=TCP, faults=[crash("P0", at_s=1, for_s=9)])
     yield lost, "D0", [Successors._checked]
-    sees_exit = on_rank("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))
+    sees_exit = on_rank("D0", 1.2, lambda rank: rank.peers.engine_ended("P0", 0))
     yield replace(lost, calls=[sees_exit]), "D0", [Successors._answered, Successors._ask]
 
     conflict = Case("", [prefill_leg(dp=1), decode_leg()], topology=SHAPES["dp by room"])

@@ -35,14 +35,16 @@ def new_server(port=0, **given):
 def new_prefill(bootstrap=None, layout=SMALL, **given):
     """Registered; at a server of its own, unless one is named."""
     prefill = AT_END.enter_context(
-        PrefillEndpoint(Settings(layout, bootstrap or new_server().address, **given))
+        PrefillEndpoint(
+            Settings(layout, bootstrap or new_server().address, skip_checks=["prompt"], **given)
+        )
     )
     prefill.wait_registered(WAIT_S)
     return prefill
 
 
 def new_decode(layout=SMALL, **given):
-    return AT_END.enter_context(DecodeEndpoint(Settings(layout, **given)))
+    return AT_END.enter_context(DecodeEndpoint(Settings(layout, skip_checks=["prompt"], **given)))
 
 
 def pair(**both):

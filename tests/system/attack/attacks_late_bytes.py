@@ -90,7 +90,8 @@ def d11_aborted_request_still_sent():
     )
     target.abort("the client left")
     until(
-        lambda: target.pages_free and source.pages_free, "the pages of the aborted request are free"
+        lambda: target.has_returned_pages and source.has_returned_pages,
+        "the pages of the aborted request are free",
     )
     target.release()
     may_end.set()
@@ -142,7 +143,7 @@ def d12b_reset_late_bytes_in_freed_pages():
     with held_by_proxy(
         decode.transport, lambda: source.send(PAGES, last=True), nbytes, resets=False
     ):
-        assert reaches(target, KVPoll.Failed).wait_pages_free(WAIT_S)
+        assert reaches(target, KVPoll.Failed).wait_pages_returned(WAIT_S)
         fill(decode, PAGES, 0x11)  # they belong to another request now
     assert holding(decode, PAGES, 0x11) == 32, "pages of the next request were overwritten"
 
@@ -172,7 +173,7 @@ def d21_fd_limit_late_bytes():
         f"not for want of the pool's files: {source.failure}"
     )
     reaches(target, KVPoll.Failed)
-    assert not second[1].wait_pages_free(1), (
+    assert not second[1].wait_pages_returned(1), (
         "a page is free that a living prefill is about to write to"
     )
     stage.finish(*second)

@@ -128,7 +128,9 @@ def d08_close_leaves_thread():
 def d09_no_advertise_for_endpoints():
     """No endpoint could listen on all interfaces, as one in a container must."""
     both = {"secret": os.urandom(32), "transport": "tcp"}
-    decode = new_decode(host="0.0.0.0", advertise="127.0.0.9", **both)
+    decode = new_decode(
+        host="0.0.0.0", advertise="127.0.0.9", allowed_prefills=["127.0.0.0/8"], **both
+    )
     assert decode.host.plane.endpoint.startswith("tcp://127.0.0.9:")
     stage.connect(stage.control_port(decode), "127.0.0.10")
     request(new_prefill(**both), decode, 1)
@@ -195,7 +197,7 @@ def serve_long_prompts(report, address, within):
         target.publish(pages)
         target.abort()
         target.release()
-        target.wait_pages_free(5)
+        target.wait_pages_returned(5)
 
 
 def d15_close_in_signal_handler():

@@ -57,7 +57,9 @@ def d07_forged_messages():
         stranger.connect(decode.host.plane.endpoint)
         with contextlib.suppress(zmq.Again):  # he has been sent away already
             stranger.send(messages.encode(envelope, [message]), zmq.DONTWAIT)
-        assert not target.wait_pages_free(0.5), "a page is free that prefill is about to write to"
+        assert not target.wait_pages_returned(0.5), (
+            "a page is free that prefill is about to write to"
+        )
         until(
             lambda: stage.metric(decode, "messages_dropped", reason="stranger"),
             "the stranger is counted",

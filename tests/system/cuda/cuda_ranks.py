@@ -104,7 +104,13 @@ class GpuEngine(Engine):
         pool = KVPool.adopt(layout, dict(zip(layout.planes, tensors, strict=True)))
         self.prepared = prepare()
         endpoint_settings = Settings(
-            pool.layout, pool=pool, numbers=NUMBERS, sizes=Sizes(tp=tp_size), tp=tp_rank, **settings
+            pool.layout,
+            pool=pool,
+            numbers=NUMBERS,
+            sizes=Sizes(tp=tp_size),
+            tp=tp_rank,
+            skip_checks=["prompt"],
+            **settings,
         )
         engine.Pages = lambda *_: GpuPages(layout, [backing(tensor).numpy() for tensor in tensors])
         endpoint_class = PrefillEndpoint if is_prefill else DecodeEndpoint
@@ -218,7 +224,12 @@ class Cluster(ExitStack):
         log = self.folder / f"{next(self.numbers)}.log"
         rank = Worker("rank", Place(environment=os.environ | self.variables, log=log))
         self.callback(_kill_and_print_log, rank, log)
-        rank.start(GpuEngine, machine, tp, prepare, {"transport": self.transport, **dict(settings)})
+        settings = {"transport": self.transport, **dict(settings)}
+        if (
+            "MC_FORCE_TCP" in self.variables
+        ):  # Mooncake's writes over TCP stand for those over RDMA.
+            settings["options"] = {"reads": False} | settings.get("options", {})
+        rank.start(GpuEngine, machine, tp, prepare, settings)
         return rank
 
     def prefill(self, bootstrap=None, settings=(), **options):

@@ -66,6 +66,16 @@ def test_decode_frees_its_pages_and_serves_the_next_prefill(tmp_path, transport,
         assert decode.call("overwritten") == 0
 
 
+def test_by_default_mooncakes_tcp_does_not_carry_the_kv_of_a_gpu(tmp_path):
+    with Cluster(tmp_path, "mooncake", {"MC_FORCE_TCP": "1"}) as cluster:
+        decode = cluster.decode(node=9, settings={"options": {"reads": None}})
+        room = kill_prefill_while_decode_lags(cluster, decode, way="sends")
+        assert outcome(decode, room) == "prefill_lost"
+        until(lambda: decode.call("held") == 0, "the pages")
+        assert cluster.serve(cluster.prefill(), decode) == {"ok"}
+        assert decode.call("overwritten") == 0
+
+
 @pytest.mark.parametrize("option", ["reads", "tcp_fallback"])
 def test_ucx_aborts_a_decode_whose_options_rule_out_the_fallback(tmp_path, option):
     with Cluster(tmp_path, "nixl", NO_IPC) as cluster:

@@ -10,7 +10,7 @@ pytestmark = [
 ]
 
 PROGRAM = """
-import ctypes, dataclasses, sys
+import ctypes, dataclasses, os, sys
 from support.emulated_cuda import driver
 from support.endpoint_stage import LAYOUT, Stage
 from kvpoll.spec.source import BadInput
@@ -19,7 +19,9 @@ sys.path.insert(0, driver.FOLDER)
 for name in driver.LIBRARIES:
     ctypes.CDLL(f"{driver.FOLDER}/{name}", ctypes.RTLD_GLOBAL)
 try:
-    with Stage(transport="mooncake", layout=dataclasses.replace(LAYOUT, pages=512)) as stage:
+    layout = dataclasses.replace(LAYOUT, pages=512)
+    options = {} if "MC_INTRANODE_NVLINK" in os.environ else {"reads": False}
+    with Stage(transport="mooncake", layout=layout, options=options) as stage:
         stage.served((*range(100), *range(102, 512, 2)))
     print("served")
 except BadInput as error:

@@ -97,7 +97,9 @@ def side(is_prefill, transport, size, device, arguments, pipe):
 
 def options_of(transport, arguments):
     if transport == "mooncake":
-        return {"allow_all_interfaces": arguments.allow_all_interfaces}
+        # Over TCP, kvpoll would otherwise send the KV itself.
+        writes = {"reads": False} if arguments.allow_tcp and "MC_FORCE_TCP" in os.environ else {}
+        return {"allow_all_interfaces": arguments.allow_all_interfaces} | writes
     if transport == "nixl" and arguments.allow_tcp:
         # Otherwise the fallback would take the place of UCX's own TCP.
         return {"tcp_fallback": False}
@@ -122,8 +124,12 @@ def start_rank(is_prefill, transport, layout, device, address, arguments):
     }
     given |= {"sizes": Sizes(tp=layout.tp_size), "tp": layout.tp_rank}
     if is_prefill:
-        return PrefillEndpoint(Settings(pool.layout, address, **given)), planes
-    return DecodeEndpoint(Settings(pool.layout, name="decode", **given)), planes
+        return PrefillEndpoint(
+            Settings(pool.layout, address, skip_checks=["prompt"], **given)
+        ), planes
+    return DecodeEndpoint(
+        Settings(pool.layout, name="decode", skip_checks=["prompt"], **given)
+    ), planes
 
 
 def run_side(is_prefill, transport, size, device, arguments, pipe):

@@ -27,7 +27,12 @@ STEPS = [
     "memory",
     "kill decode",
 ]
-SERVER = {"host": "0.0.0.0", "secret_file": "secret", "token_file": "token"}
+SERVER = {
+    "host": "0.0.0.0",
+    "secret_file": "secret",
+    "token_file": "token",
+    "allowed_prefills": ["10.0.0.0/8"],
+}
 GB200 = {"UCX_TLS": "cuda_copy,cuda_ipc,tcp", "UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
 NO_IPC = {"UCX_TLS": "tcp,cuda_copy"}
 UCX_PORTS = "4000-5999"
@@ -172,6 +177,13 @@ def test_an_sglang_server_fails_on_the_address_of_its_default_route_and_qualifie
         server = json.dumps(SERVER | {"transport": "mooncake", "options": options})
         host.environment |= {"KVPOLL_OPTIONS": server, "SGLANG_HOST_IP": f"10.0.0.{number}"}
     assert_passed(*hosts.run("--devices", "cpu"), "reads")
+
+
+@pytest.mark.long
+def test_mooncake_without_rdma_qualifies_over_kvpolls_tcp(hosts):
+    [pair] = hosts.qualify("mooncake", {"allow_all_interfaces": True}, "--devices", "cpu")
+    assert_passed(pair, "sends")
+    assert "over kvpoll's tcp" in pair["steps"][1]["note"]
 
 
 @ON_GPUS

@@ -20,16 +20,18 @@ from kvpoll.runtime.system import own_host
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.mooncake.agent import MooncakeAgent
+from kvpoll.runtime.transports.reading.paths import TwoPathTransport
 from kvpoll.runtime.transports.tcp import transport as tcp
 
 pytestmark = [pytest.mark.engines, pytest.mark.long]
 
 PORT = 4000
+OFFER_PORT = 3999
 POOL_ADDRESS = 0x6000_0000_0000
 SCRATCH_ADDRESS = 0x6100_0000_0000
 MAP_FIXED_NOREPLACE = 0x100000
 AWAIT_FREE_PORTS = (
-    f"timeout 30 sh -c 'while ss -Htan sport = {PORT} or sport = {PORT + 1} | grep -q .; "
+    f"timeout 30 sh -c 'while ss -Htan sport ge {OFFER_PORT} and sport le {PORT + 1} | grep -q .; "
     "do sleep 0.1; done'"
 )
 END_SOCKETS_SOON = "cd /proc/sys/net/ipv4; echo 0 > tcp_max_tw_buckets; echo 1 > tcp_fin_timeout"
@@ -38,6 +40,8 @@ SPARE_PORTS = range(PORT + 2, PORT + 40)
 WRITE_S = 3.0
 ANSWER_S = 0.3
 """Time for a process to answer the test before it stops itself."""
+DEFAULT = {"reads": None}
+"""Undoes the option with which ``HostEngine`` has Mooncake write."""
 PATIENT = {"heartbeat_max_silent": 300, "heartbeat_max_failure": 300}
 
 
@@ -79,6 +83,7 @@ class AlikeEngine(FleetEngine):
         # As in a new container, there is no record of the former ports.
         os.environ["XDG_STATE_HOME"] += f"-{os.getpid()}"
         own_host.SHARED_MEMORY = Path(os.environ["XDG_STATE_HOME"])
+        TwoPathTransport._offer_ports = lambda self: [OFFER_PORT]
         receiver = tcp.Receiver
         tcp.Receiver = lambda space, lane, host, _, discards: receiver(
             space, lane, host, PORT, discards
@@ -114,6 +119,18 @@ class AlikeEngine(FleetEngine):
             return start(body, part, is_read, is_test)
 
         agent.start = paused_first
+
+    def pause_inside_next_frame(self):
+        """Have this process stop itself just before it sends a frame of kvpoll's tcp."""
+        begin = tcp.TcpPeer.begin
+
+        def paused_first(*arguments):
+            tcp.TcpPeer.begin = begin
+            time.sleep(ANSWER_S)
+            signal.raise_signal(signal.SIGSTOP)
+            return begin(*arguments)
+
+        tcp.TcpPeer.begin = paused_first
 
 
 def _fix_scratch():
@@ -246,6 +263,7 @@ def pause_a_write_for_a_restart(fleet, restart):
     fleet.serve(prefill, decode)
     room = hold_a_request(fleet, prefill, decode)
     prefill.call("pause_inside_next_write")
+    prefill.call("pause_inside_next_frame")
     prefill.call("send_held", room)
     until(lambda: processes.is_paused(prefill.worker.pid), "prefill's pause")
 
@@ -263,8 +281,20 @@ def test_a_write_that_was_paused_does_not_reach_a_successor_on_the_same_ports(tr
         assert successor.call("changed_bytes") == 0
 
 
+@pytest.mark.parametrize(("options", "way"), [({}, "sends"), ({"tcp_fallback": False}, "reads")])
+def test_by_default_no_kv_reaches_a_successor_over_mooncakes_tcp(options, way):
+    with AlikeFleet("mooncake", numbers=PATIENT, options=DEFAULT | options) as fleet:
+        successor = pause_a_write_for_a_restart(fleet, fleet.replace)
+        assert successor.call("changed_bytes") == 0
+        fleet.serve(fleet.members[0], successor)
+        assert successor.call("ways") == {way}
+
+
 def test_a_paused_mooncake_write_reaches_a_successor_that_has_no_record_of_its_ports():
-    """Mooncake sends the rest of a batch over new connections. This is why the record exists."""
+    """Mooncake sends the rest of a batch over new connections.
+
+    Only ``reads: false`` and a decode of 0.9.0 ask for such writes. The record is for them.
+    """
     with AlikeFleet("mooncake", numbers=PATIENT) as fleet:
         successor = pause_a_write_for_a_restart(fleet, fleet.replace)
         assert successor.call("changed_bytes") > 0

@@ -92,7 +92,9 @@ def test_nixl_serves_and_recovers_without_a_progress_thread_on_prefill_as_on_a_g
 
 @TRANSPORTS
 def test_ipv6(pair, transport):
-    pair.start(transport, host="::", bootstrap="http://[fd00::1]:8998")
+    pair.start(
+        transport, host="::", bootstrap="http://[fd00::1]:8998", allowed_prefills=["fd00::/64"]
+    )
     assert pair.serve(1) == "ok"
     settled(pair.prefill, pair.decode)
 

@@ -89,7 +89,9 @@ def test_healthy_prefills_share_one_reading_agent():
 
 def settings(options=None, **more):
     options = libfabric.OPTIONS | {"tcp_fallback": False} | (options or {})
-    return Settings(LAYOUT, transport="nixl", options=options, numbers=NUMBERS, **more)
+    return Settings(
+        LAYOUT, transport="nixl", options=options, numbers=NUMBERS, skip_checks=["prompt"], **more
+    )
 
 
 def descriptors_and_threads():

@@ -94,7 +94,11 @@ class Group:
         endpoint = PrefillEndpoint if self.is_prefill else DecodeEndpoint
         layouts = [replace(WHOLE, tp_rank=tp, tp_size=size) for tp in range(size)]
         self.group = [
-            endpoint(Settings(each, sizes=Sizes(tp=size), tp=each.tp_rank, **common))
+            endpoint(
+                Settings(
+                    each, sizes=Sizes(tp=size), tp=each.tp_rank, skip_checks=["prompt"], **common
+                )
+            )
             for each in layouts
         ]
         report(None)

@@ -97,7 +97,9 @@ class SoakEngine(Engine):
     def __init__(self, report: Report, side: str, seed: int, settings: dict[str, Any]) -> None:
         logging.disable(logging.ERROR)  # a fault every second is intended
         kind: Any = PrefillEndpoint if side == "prefill" else DecodeEndpoint
-        super().__init__(kind(Settings(LAYOUT, monitored=True, **settings)), report)
+        super().__init__(
+            kind(Settings(LAYOUT, monitored=True, skip_checks=["prompt"], **settings)), report
+        )
         endpoint = self.endpoint
         self.seed = seed
         self.traces = [endpoint._trace]

@@ -70,7 +70,7 @@ class Cluster:
             "tombstone_timeout_s": 4000,
         }
         self.prefill = PrefillEndpoint(Settings(LAYOUT, bootstrap=self.server.address, **both))
-        self.decode = DecodeEndpoint(Settings(LAYOUT, name="D", **both))
+        self.decode = DecodeEndpoint(Settings(LAYOUT, name="D", skip_checks=["prompt"], **both))
         self.prefill.wait_registered(LIMIT_S)
         for page in range(LAYOUT.pages):
             for plane_ in LAYOUT.planes:

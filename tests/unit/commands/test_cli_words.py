@@ -58,7 +58,7 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
     assert main(["demo"]) == 0
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 100
-    assert out.count("\n  proved: ") == 7
+    assert out.count("\n  proved: ") == 8
     assert re.match(r"Result: models of the engines reproduce (\d+) of the \1 races", out)
     assert re.search(r"holds in all \d+ runs, and its tables are proved", out.splitlines()[1])
     races = out.split("\n\n")[2:7]

@@ -208,6 +208,19 @@ def test_every_internal_that_an_adapter_touches_is_declared(engine, patches, mon
     )
 
 
+@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+def test_no_server_starts_without_the_names_that_guard_the_weights(engine, monkeypatch):
+    monkeypatch.setattr(sglang_releases, "_has_stage_store", lambda: True)
+    table = (
+        vllm_releases.INTERNALS if engine == "vllm" else sglang_releases._internals.__wrapped__()[0]
+    )
+    optional = {*table.harmless, *(each for part in table.features for each in part.purposes)}
+    assert optional < table.uses.keys()
+    assert {"comparing the weights", "following updates of the weights"} <= (
+        table.uses.keys() - optional
+    )
+
+
 def test_each_way_to_touch_an_internal_is_seen():
     source = """
 import time

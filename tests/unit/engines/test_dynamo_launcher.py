@@ -42,7 +42,7 @@ def test_dynamo_publishes_a_host_on_which_kvpoll_listens(
 @pytest.mark.parametrize("source", ["SGLANG_HOST_IP", "HOST_IP", "--dist-init-addr"])
 def test_another_host_is_refused_with_the_remedy(source: str) -> None:
     os.environ.update({source: "192.0.2.1"} if "HOST_IP" in source else {})
-    says = rf"to 192\.0\.2\.1 \({source}\), but kvpoll listens on 127\.0\.0\.1; .* secret_file and token_file"
+    says = rf"to 192\.0\.2\.1 \({source}\), but kvpoll listens on 127\.0\.0\.1; .* secret_file, token_file"
     with pytest.raises(BadInput, match=says):
         dynamo.publish_host({}, None if "HOST_IP" in source else "192.0.2.1:5000")
 

@@ -138,9 +138,25 @@ def test_a_used_name_gives_a_warning_only_in_a_release_that_should_have_it(
         Use("core:Request", "newer", since="1.0"),
         Mention("core", "count"),
     ]
-    Internals("Toy", "toy", ("0.3", "1.0"), uses={"stepping": rows}).check(
+    Internals("Toy", "toy", ("0.3", "1.0"), uses={"stepping": rows}, harmless=["stepping"]).check(
         version, logging.getLogger("toy")
     )
     expected = f"kvpoll has not found toy.core.Request.{missing} in Toy {version}, so this may not work: stepping"
     assert caplog.messages[0] == expected and "found every internal" not in caplog.text
     assert "toy.core" not in sys.modules
+
+
+def test_a_missing_name_refuses_the_release_unless_it_is_declared_harmless():
+    uses = {"following updates": [Use("core:Request", "step gone")]}
+    with pytest.raises(BadInput, match=r"Request\.gone is missing, for following updates; install"):
+        Internals("Toy", "toy", ("0.3", "1.0"), uses=uses).check("2.0", logging.getLogger("toy"))
+
+
+def test_a_missing_name_of_a_feature_refuses_only_a_server_that_uses_it(caplog):
+    lora = Feature("adapters", "drop --lora", {}, purposes=("comparing adapters",))
+    uses = {"comparing adapters": [Use("core:Request", "gone")]}
+    internals = Internals("Toy", "toy", ("0.3", "1.0"), features=[lora], uses=uses)
+    internals.check("2.0", logging.getLogger("toy"))
+    assert "runs without support for adapters" in caplog.text
+    with pytest.raises(BadInput, match=r"gone is missing, for comparing adapters \(drop --lora"):
+        internals.require("2.0", [lora])

@@ -190,6 +190,63 @@ def test_settings_that_change_the_kv_are_named(
     )
 
 
+def configured(config: dict, outer: dict | None = None, **given: str) -> identity.Identity:
+    return identity.identify(given, config, 4096, "no-such-folder", outer=outer)
+
+
+@pytest.mark.parametrize(
+    ("key", "one", "other"),
+    [
+        ("norm_topk_prob", True, False),
+        ("index_topk", 2048, 512),
+        ("swiglu_limit", 7.0, 7.5),
+        ("scoring_func", "sigmoid", "softmax"),
+        ("clip_qkv", 8, None),
+        ("is_causal", None, False),
+        ("attn_config", {"clip_qkv": 8}, {"clip_qkv": 4}),
+        ("compress_ratios", [4] * 99 + [4], [4] * 99 + [128]),
+        ("a_key_of_a_future_model", 1, 2),
+    ],
+)
+def test_any_other_key_of_the_configuration_is_compared_and_shown(key, one, other) -> None:
+    found = differs(configured(ROPE | {key: one}), configured(ROPE | {key: other}))
+    assert found.startswith("model configuration (part") and key in found
+    assert key in differs(
+        *(configured(ROPE, {"vision_config": {key: each}}) for each in (one, other))
+    )
+    assert differs(*(configured(ROPE | {key: each}, model="a") for each in (one, other))) == ""
+
+
+def test_a_large_configuration_fits_into_a_layout_and_counts_whole() -> None:
+    config = {f"setting_{number}": number for number in range(2000)}
+    assert differs(configured(config), configured(dict(reversed(config.items())))) == ""
+    assert differs(configured(config), configured(config | {"setting_999": 0}))
+
+
+def test_the_context_length_counts_where_rope_depends_on_it() -> None:
+    assert "rope_length" in differs(
+        *(configured(LONG | {"max_position_embeddings": each}) for each in (8192, 16384))
+    )
+
+
+def test_what_a_trainer_or_an_engine_writes_into_the_configuration_makes_no_difference() -> None:
+    published = ROPE | {"swiglu_limit": 7, "kernel": object(), "num_nextn_predict_layers": 1}
+    saved = ROPE | {
+        "swiglu_limit": 7.0,
+        "kernel": object(),
+        "transformers_version": "9.0",
+        "dtype": "float32",
+        "use_cache": False,
+        "pad_token_id": 0,
+        "attention_dropout": 0.1,
+        "router_aux_loss_coef": 0.01,
+        "quantization_config": {"quant_method": "fp8"},
+        "context_len": 99,
+        "language_only": True,
+    }
+    assert differs(configured(published, published), configured(saved)) == ""
+
+
 @pytest.mark.parametrize("tokens", [[], [0, 7, 2**40], [5, -1, 6]])
 def test_a_prompt_has_the_digest_that_older_peers_compute(tokens: list[int]) -> None:
     released = hashlib.sha256(struct.pack(f"{len(tokens)}q", *tokens)).digest()

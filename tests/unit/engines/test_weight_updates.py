@@ -24,7 +24,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 
 from kvpoll.engines import identity, options
 from kvpoll.engines.identity import STAMP_BYTES, STAMPED
-from kvpoll.engines.weights import stamps
+from kvpoll.engines.weights.comparison import LABEL_THEM, NAME_THEM
 from kvpoll.engines.weights.stamps import Adapter, Weights, has_prompt
 from kvpoll.engines.weights.tensors import Loaded, sample
 from kvpoll.runtime import KVPoll, TransferError
@@ -54,7 +54,10 @@ MANY_NEW = tensors(2, 300)
 def save(folder: Path, found: Tensors) -> str:
     header, data = dict[str, Any](), bytearray()
     for name, tensor in found.items():
-        header[name] = {"data_offsets": [len(data), len(data) + tensor.nbytes]}
+        header[name] = {
+            "shape": [*tensor.shape],
+            "data_offsets": [len(data), len(data) + tensor.nbytes],
+        }
         data += tensor.view(torch.uint8).numpy().tobytes()
     text = json.dumps(header).encode()
     folder.mkdir()
@@ -124,7 +127,6 @@ def load(weights: Weights, found: Tensors, version: str | None = None) -> Weight
 @pytest.fixture(autouse=True)
 def forget() -> None:
     MODELS.clear()
-    stamps._warn.cache_clear()
 
 
 def problem(prefill: Weights, decode: Weights, mark: int | None = None) -> str:
@@ -242,9 +244,12 @@ def test_tensors_in_another_form_are_not_compared_and_replace_the_earlier_ones(
     )
     for equal in (start(OLD | fused(NEW)), load(start(OLD | separate(NEW)), fused(NEW))):
         assert problem(prefill, equal) == "" == caplog.text
-    assert problem(prefill, start(OLD | separate(NEW))) == ""
-    assert "without comparing the weights of: experts" in caplog.text
     assert "they differ in: other layers;" in problem(prefill, start(NEW | separate(NEW)))
+    replica = start(OLD | separate(NEW))
+    assert f"cannot compare: experts; {NAME_THEM}" in problem(prefill, replica)
+    for each in (prefill, replica):
+        each.named("v2")
+    assert problem(prefill, replica) == ""
 
 
 @pytest.mark.parametrize("place", [(0, 0), (-1, -1)])
@@ -274,9 +279,7 @@ def test_an_update_during_a_request_fails_it_unless_nothing_has_changed() -> Non
     assert problem(prefill, decode) == ""
 
 
-def test_an_update_that_is_not_seen_is_left_to_the_version(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
+def test_an_update_that_is_not_seen_is_left_to_the_version() -> None:
     prefill, decode = load(start(OLD), {}, "v2"), start(OLD)
     assert "prefill has replaced the weights" in problem(prefill, decode)
     decode.named("v2")
@@ -285,10 +288,7 @@ def test_an_update_that_is_not_seen_is_left_to_the_version(
     assert "the same weight version" in problem(prefill, decode), (
         "the version was that of the earlier weights"
     )
-    assert (
-        problem(decode, decode) == ""
-        and "give each set of weights its own weight version" in caplog.text
-    )
+    assert f"other layers; {NAME_THEM}" in problem(decode, decode)
     decode.named("v3")
     assert (
         "prefill has unknown weights (version v2), decode has unknown weights (version v3)"
@@ -319,13 +319,24 @@ def test_a_label_stands_for_the_weights_until_they_are_updated() -> None:
     assert problem(prefill, load(decode, NEW)) == ""
 
 
-def test_weights_that_were_not_seen_at_the_start_are_left_to_the_version(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    unseen, seen = start({}, load_format="remote_instance"), start(OLD)
-    assert problem(unseen, seen) == "" and "it has not seen them being loaded" in caplog.text
+def test_weights_that_were_not_seen_at_the_start_need_a_label_or_a_version(old: str) -> None:
+    unseen = start({}, path=old, load_format="remote_instance")
+    seen = start(MANY_OLD, path=old)
+    assert LABEL_THEM in problem(unseen, seen) and LABEL_THEM in problem(seen, unseen)
     seen.named("v1")
     assert "only one has a weight version" in problem(unseen, seen)
+    unseen.named("v1")
+    assert problem(unseen, seen) == ""
+    labelled = start({}, {"model": "a"}, old, "remote_instance")
+    assert problem(labelled, start(MANY_OLD, {"model": "a"}, old)) == ""
+
+
+def test_equal_files_stand_for_unseen_weights_until_an_update(old: str, new: str) -> None:
+    prefill, decode = start({}, path=old), start({}, path=old)
+    assert problem(prefill, decode) == problem(start(MANY_OLD, path=old), decode) == ""
+    assert LABEL_THEM in problem(prefill, start({}, path=new))
+    assert NAME_THEM in problem(load(prefill, {}), decode)
+    assert NAME_THEM in problem(prefill, load(decode, {}))
 
 
 def test_the_check_can_be_skipped_and_dummy_weights_match_only_each_other() -> None:
@@ -349,15 +360,13 @@ def test_drafts_are_compared_where_both_servers_have_one() -> None:
 
 def adapter(found: Tensors, alpha: float, path: str = "") -> Adapter:
     return Adapter.of(
-        {name: sample(each, torch.bfloat16) for name, each in found.items()},
+        {name: sample(each, torch.bfloat16, name) for name, each in found.items()},
         {"lora_alpha": alpha},
         path,
     )
 
 
-def test_an_adapter_is_its_tensors_and_its_scale(
-    old: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_an_adapter_is_its_tensors_and_its_scale(old: str) -> None:
     weights, own = start(OLD), adapter(NEW, 8, old)._replace(prompt=b"one")
     stamp = weights.stamp(adapter=own).data
     assert (
@@ -366,7 +375,9 @@ def test_an_adapter_is_its_tensors_and_its_scale(
     )
     for found, alpha in ((OLD, 8), (NEW, 16), (dict([*NEW.items()][1:]), 8)):
         assert "adapter differs" in str(weights.problem(stamp, adapter(found, alpha)))
-    assert weights.problem(stamp, adapter({}, 8)) is None and "a LoRA adapter" in caplog.text
+    assert "adapter were not found" in str(weights.problem(stamp, adapter({}, 8)))
+    weights.named("v1")
+    assert weights.problem(weights.stamp(adapter=own).data, adapter({}, 8)) is None
     assert has_prompt(stamp, own) and not has_prompt(stamp, own._replace(prompt=b"other"))
     assert not has_prompt(weights.stamp().data, own) and not has_prompt(None, own)
 
@@ -376,7 +387,7 @@ def test_the_longest_stamp_fits() -> None:
     weights.draft = start(NEW)
     assert (
         len(weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32))).packed())
-        == STAMP_BYTES
+        == STAMP_BYTES - 5
     )
 
 
@@ -420,16 +431,17 @@ def test_a_loader_that_bypasses_load_weights_is_checked_by_the_parameters(
         assert "prefill has replaced the weights" in problem(
             load(prefill, NEW), start({}, left=network())
         )
-    assert problem(prefill, start({}, left=network(changed="v"))) == "", (
-        "it may have started from the new weights"
+    assert NAME_THEM in problem(prefill, start({}, left=network(changed="v"))), (
+        "it may have started from the new weights, or from any others"
     )
 
 
-def test_health_and_a_metric_count_what_was_served_without_comparing() -> None:
+def test_health_and_a_metric_count_what_could_not_be_compared() -> None:
     prefill, decode = start(OLD, left=network()), start({}, left=network(quantized="mlp"))
     with Stage() as stage:
         decode.on_uncompared = stage.decode.metrics.uncompared.update
-        assert problem(prefill, decode) == problem(prefill, decode) == ""
+        for _ in range(2):
+            assert "cannot compare: other layers;" in problem(prefill, decode)
         for each in (prefill, decode):
             each.named("v1")
         assert problem(prefill, decode) == ""
@@ -494,7 +506,8 @@ def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixtu
     model.load_weights(MANY_OLD.items())
     older, own = release["stamps"].Weights({}, loaded), start(MANY_OLD, left=network())
     assert problem(older, own) == problem(own, older) == "" == caplog.text
-    assert problem(older, unseen := start({}, left=network())) == problem(unseen, older) == ""
+    assert problem(unseen := start({}, left=network()), older) == ""
+    assert LABEL_THEM in problem(older, unseen)
     assert "they differ in" in problem(older, load(own, MANY_NEW)) and "they differ in" in problem(
         own, older
     )
@@ -510,7 +523,8 @@ def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixtu
         whole * torch.nan,
     ):
         for each in map(tensor.to, kinds):
-            assert sample(each, torch.bfloat16) == release["tensors"].sample(each, torch.bfloat16)
+            own = sample(each, torch.bfloat16)
+            assert (*own[:3], own.stored[:2]) == release["tensors"].sample(each, torch.bfloat16)
 
 
 def test_the_class_of_0_3_0s_manual_decides_as_it_did(
@@ -548,10 +562,9 @@ def test_the_class_of_0_3_0s_manual_decides_as_it_did(
         )
         with pytest.raises(BadInput, match="no weights found"):
             module.Weights({}, str(tmp_path))
-        return [
-            *told,
-            *(weights.problem(weights.stamp(None, adapters[0]).data, each) for each in adapters),
-        ]
+        stamp = weights.stamp(None, adapters[0]).data
+        *known, unknown = (weights.problem(stamp, each) for each in adapters)
+        return [*told, *known, unknown.partition(", or ")[0]]  # The second remedy is another one.
 
     assert story(identity) == story(released)
 

@@ -91,7 +91,7 @@ def test_a_request_is_served_whatever_the_form(host, bootstrap):
         )
         with (
             PrefillEndpoint(Settings(LAYOUT, address, **given)) as prefill,
-            DecodeEndpoint(Settings(LAYOUT, **given)) as decode,
+            DecodeEndpoint(Settings(LAYOUT, skip_checks=["prompt"], **given)) as decode,
         ):
             prefill.wait_registered(LIMIT_S)
             source, target = prefill.admit(1), decode.admit(1, address)

@@ -56,14 +56,14 @@ def test_an_operator_sees_the_quarantine_and_ends_it_with_the_token() -> None:
             400,
             400,
             404,
-        ] and not target.pages_free
+        ] and not target.has_returned_pages
         assert (
             'kvpoll_pages_quarantined{node="D"} 2.0'
             in requests.get(f"{url}/metrics", timeout=LIMIT_S).text
         )
 
         assert declare(json=peer, headers=TOKEN).status_code == 202
-        assert target.wait_pages_free(LIMIT_S) and health()["quarantined_pages"] == 0
+        assert target.wait_pages_returned(LIMIT_S) and health()["quarantined_pages"] == 0
 
 
 def test_without_a_token_only_metrics_are_served_each_name_once() -> None:

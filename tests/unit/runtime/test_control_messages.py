@@ -25,10 +25,12 @@ from kvpoll.runtime.control.messages import (
     Message,
     Metadata,
     Missed,
+    NumberedMetadata,
     Ping,
     Pong,
     Reply,
     Status,
+    StatusWithReceipt,
     decode,
     encode,
     pack_pages,
@@ -36,6 +38,7 @@ from kvpoll.runtime.control.messages import (
     unpack_pages,
 )
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.mapping import Sizes
 
 MESSAGES = Message.__args__
 ROOM = Incarnation(7, 1, 2)
@@ -66,6 +69,23 @@ ANY: dict[type[msgspec.Struct], st.SearchStrategy[Any]] = {
     ),
     AskingMetadata: st.builds(
         AskingMetadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.just(-1), BLOB, BLOB
+    ),
+    NumberedMetadata: st.builds(
+        NumberedMetadata,
+        ROOMS,
+        INDEX,
+        INDEX,
+        ROOMS,
+        PAGES,
+        st.just(-1),
+        BLOB,
+        BLOB,
+        COUNT,
+        COUNT,
+        st.builds(Sizes, INDEX, INDEX, INDEX, INDEX),
+    ),
+    StatusWithReceipt: st.builds(
+        StatusWithReceipt, ROOMS, INDEX, st.just("Success"), CAUSE, COUNT, BLOB
     ),
     Abort: st.builds(Abort, ROOMS, INDEX, ROOMS),
     Status: st.builds(Status, ROOMS, INDEX, st.sampled_from(["Success", "Failed"]), CAUSE),

@@ -184,7 +184,7 @@ def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of
     host.transport.accept = allowed.__setitem__
     own, page = Incarnation(1, 0, 1), LAYOUT.page_bytes
     for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
-        host.rank.peers.meet(node, Listing(1))
+        host.rank.peers.meet(node, Listing(1, features=wire.FEATURES))
         host.take(wire.Envelope(node, 1, node, 1, "D0", 1), wire.Pong(0))
         host.send("D0", node, messages.Metadata(own, Destination("D0", own, 0, (2, 3), row)))
     assert allowed[own](
@@ -248,7 +248,7 @@ def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(
         for _ in range(6):
             host.plane.hear("P0", wire.Abort(own, 0, own))
             turn(host, 0.15)
-            host.send("D0", "P0", messages.AbortAck(own, 0, 1))
+            host.send("D0", "P0", messages.AbortAck(own, 0, "P0", 1))
         assert host.rank.told == told
     assert sent.count(wire.Missed(1)) == 1, (
         "decode has to ask again for the outcome of a room that is cleared"

@@ -130,6 +130,7 @@ def test_an_endpoint_listens_everywhere_with_a_secret_and_an_address_to_tell() -
         "host": "0.0.0.0",
         "advertise": "127.0.0.9",
         "secret": b"of the cluster",
+        "allowed_prefills": ["127.0.0.9"],
         "transport": "tcp",
     }
     with DecodeEndpoint(Settings(LAYOUT, **where)) as endpoint:

@@ -64,7 +64,9 @@ def test_a_rank_that_refuses_every_peer_is_not_ok_and_one_that_refuses_some_is(m
     monkeypatch.setattr(backlog, "UNOPENED_MAX", 2)
     with (
         Stage(transport="tcp") as stage,
-        DecodeEndpoint(Settings(LAYOUT, transport="tcp", name="E")) as other,
+        DecodeEndpoint(
+            Settings(LAYOUT, transport="tcp", name="E", skip_checks=["prompt"])
+        ) as other,
     ):
         stage.served(room=60)
         for decode, first, is_ok in ((other, 1, True), (stage.decode, 11, False)):
@@ -86,7 +88,7 @@ def test_a_rank_that_refuses_every_peer_is_not_ok_and_one_that_refuses_some_is(m
 @pytest.mark.parametrize(("host", "is_ok"), [("127.0.0.1", True), ("127.0.0.2", False)])
 def test_engines_on_one_host_are_no_evidence_that_the_fault_is_this_ranks(host, is_ok):
     """In vLLM, each DP rank of one decode server is an engine."""
-    second = Settings(LAYOUT, transport="tcp", name="E", host=host)
+    second = Settings(LAYOUT, transport="tcp", name="E", host=host, skip_checks=["prompt"])
     with Stage(transport="tcp") as stage, DecodeEndpoint(second) as other:
         stage.served(room=60)
         waiting = published(other, stage, 1)

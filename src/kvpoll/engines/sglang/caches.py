@@ -165,7 +165,9 @@ def _identity(
     given: dict[str, Any], model: ModelConfig, server_args: ServerArgs
 ) -> identity.Identity:
     files = model.model_path, model.revision, server_args.download_dir
-    return identity.identify(given, model.hf_text_config.to_dict(), model.context_len, *files)
+    config = model.hf_text_config.to_dict()
+    outer = model.hf_config.to_dict()
+    return identity.identify(given, config, model.context_len, *files, outer=outer)
 
 
 def _attention_pool(pool: KVCache) -> KVCache:

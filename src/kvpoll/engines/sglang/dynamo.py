@@ -38,7 +38,8 @@ its worker.
 """
 
 SEVERAL_MACHINES: Final = (
-    "set host (such as 0.0.0.0), secret_file and token_file in KVPOLL_OPTIONS on every worker"
+    "set host (such as 0.0.0.0), secret_file, token_file and allowed_prefills in KVPOLL_OPTIONS "
+    "on every worker"
 )
 
 

@@ -7,6 +7,7 @@ another, which is then posted to that rank's own port.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -19,6 +20,8 @@ from kvpoll.engines.sglang.transfers import Receiver
 from kvpoll.runtime.bootstrap.client import ANSWER_BYTES_MAX, BootstrapClient, ask
 from kvpoll.runtime.system.addresses import Address, parse_address
 from kvpoll.spec.protocol import Profile
+
+logger = logging.getLogger(__name__)
 
 THREADS: Final = 16
 """How many requests wait for prefill's answer at a time."""
@@ -63,7 +66,9 @@ def _post(bootstrap: str, payload: dict[str, object], profile: Profile) -> str |
         return f"http://{api}/generate: {type(error).__name__}"
     if status == HTTPStatus.OK:
         return None
-    return f"http://{api}/generate answered {status}: {start[:200].decode(errors='replace')}"
+    # The failure cause goes to the client, which must not see another server's answer.
+    logger.warning("http://%s/generate answered %d: %r", api, status, start[:200])
+    return f"http://{api}/generate answered {status}; its answer is in decode's log"
 
 
 def listener(first: Address, hosts: Sequence[str]) -> Address:

@@ -22,7 +22,7 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature, Internals, Members
 from kvpoll.engines.sglang import hooks
 from kvpoll.engines.sglang.hooks import MATCH_PREFIX, MATCH_PREFIX_0_5_21, RETRACT, RETRACT_0_5
-from kvpoll.engines.sglang.used_names import USES
+from kvpoll.engines.sglang.used_names import HARMLESS, USES
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -132,18 +132,21 @@ def _qualified(members: Members) -> dict[str, Sequence[str]]:
     return qualified
 
 
-def _feature(name: str, remedy: str, members: Members, **attributes: str) -> Feature:
+def _feature(
+    name: str, remedy: str, members: Members, *purposes: str, **attributes: str
+) -> Feature:
     """Describe a feature by the internals that it needs.
 
     remedy: what an operator can do if the release lacks one of them.
     members: functions, each with the parameters that it must start with.
+    purposes: the keys of ``USES`` that only this feature needs.
     attributes: for a key of ``OWNERS``, the attributes of that class, separated by spaces.
     """
     needed = dict(members)
     for owner, names in attributes.items():
         for attribute in names.split():
             needed[f"{OWNERS[owner]}.{attribute}"] = ()
-    return Feature(name, remedy, _qualified(needed))
+    return Feature(name, remedy, _qualified(needed), purposes=purposes)
 
 
 OWNERS: Final = {
@@ -180,6 +183,7 @@ MEMORY_SAVER: Final = _feature(
         f"{PREALLOCATION}.release_memory_occupation": ("self",),
         "disaggregation.prefill.PrefillBootstrapQueue.release_memory_occupation": ("self",),
     },
+    "following the memory saver",
 )
 
 
@@ -242,7 +246,9 @@ def _features() -> dict[str, Feature]:
         "mamba overlap": _feature(
             "Mamba state with overlap scheduling", "use --disable-overlap-schedule", mamba_overlap
         ),
-        "lora": _feature("LoRA adapters", "drop --enable-lora and --lora-paths", lora),
+        "lora": _feature(
+            "LoRA adapters", "drop --enable-lora and --lora-paths", lora, "comparing LoRA adapters"
+        ),
         "images": _feature(
             "multimodal models", "serve a text model", {}, envs="SGLANG_MM_SKIP_COMPUTE_HASH"
         ),
@@ -288,7 +294,9 @@ def _internals() -> tuple[Internals, dict[str, Feature]]:
     features = _features()
     all_features = [*features.values(), SAMPLES, STAGING, WATCHING, HEALTH]
     members = _qualified(MEMBERS)
-    internals = Internals("SGLang", "sglang", TESTED, members, features=all_features, uses=USES)
+    internals = Internals(
+        "SGLang", "sglang", TESTED, members, features=all_features, uses=USES, harmless=HARMLESS
+    )
     return internals, features
 
 

@@ -23,7 +23,7 @@ from kvpoll.engines.weights import stamps
 from kvpoll.runtime import DecodeTransfer, KVPoll, PrefillTransfer, Stamp
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.agreement import needs_quarantine
-from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
+from kvpoll.statemachine.decode.receipts import OTHER_PROMPT
 from kvpoll.statemachine.scheduling.verdicts import Verdict, own_verdict
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ class Transfer(Generic[EndpointTransfer]):
         self.on_change = on_change
         if self.transfer is not None:
             self.transfer.on_poll = on_change
-            self.transfer.on_pages_free = on_change
+            self.transfer._on_returned = on_change
 
     @property
     def needs_quarantine(self) -> bool:
@@ -178,7 +178,7 @@ class Transfer(Generic[EndpointTransfer]):
 
     def _pages_free_on_rank(self) -> bool:
         with self.failing_on_error():
-            return self.transfer is None or bool(self.transfer.pages_free)
+            return self.transfer is None or bool(self.transfer.has_returned_pages)
         return False
 
     def _run_unless_failed(self, action: Callable[[], object]) -> None:
@@ -549,10 +549,14 @@ class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
 
     def _publish(self, kv_indices: PageIndices, state_indices: StateIndices) -> None:
         # Equal LoRA adapters can come from different files, and so give different digests.
-        # With an adapter, ``_check_and_commit`` therefore compares the prompts after the transfer.
-        expect = b"" if self.adapter else self.prompt
-        pages = self.kv_mgr.pages.published(kv_indices, state_indices)
-        self.admitted.publish(pages, expect=expect, after=self.kv_mgr.streams.before_publish())
+        # With an adapter, the writers only have to agree with each other, and ``_check_and_commit``
+        # compares one of them with this prompt.
+        self.admitted.publish(
+            self.kv_mgr.pages.published(kv_indices, state_indices),
+            expect=b"" if self.adapter else self.prompt,
+            digest_bytes=identity.DIGEST_BYTES if self.adapter else 0,
+            after=self.kv_mgr.streams.before_publish(),
+        )
 
     def recompute_failed(self, problem: str | Exception) -> None:
         """Fail the request, from any thread, unless the scheduler has already polled Success."""

@@ -97,7 +97,7 @@ def _take_adapter_tensor(
     **kwargs: object,
 ) -> object:
     """Keep a sample of each tensor on the LoRA adapter that loads it."""
-    vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype)
+    vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype, name)
     return take(adapter, name, tensor, *args, **kwargs)
 
 

@@ -1,7 +1,8 @@
-"""Lists the internals of SGLang whose absence gives a warning at startup, by their purpose.
+"""Lists the internals of SGLang that the adapter touches, by their purpose.
 
-Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the
-adapter touches a name that is in neither place.
+A missing one refuses the server, unless its purpose is ``HARMLESS`` or belongs to a feature in
+``releases``. That module lists the other internals. A test fails if the adapter touches a name that
+is in neither place.
 """
 
 from __future__ import annotations
@@ -9,6 +10,15 @@ from __future__ import annotations
 from typing import Final
 
 from kvpoll.engines.uses import Mention, Use
+
+HARMLESS: Final = (
+    "ending a request that prefill never admits",
+    "relaying rejections to the other server",
+    "making a batch of a request's samples",
+    "serving behind the Rust frontend",
+    "reaching the tokenizer workers",
+)
+"""The purposes on which right KV does not depend."""
 
 USES: Final[dict[str, list[Use]]] = {
     "the backend's hooks": [
@@ -114,8 +124,8 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.configs.model_config", "swa_num_key_value_heads"),
         Use(
             "srt.configs.model_config:ModelConfig",
-            "context_len dtype full_attention_layer_ids head_dim hf_text_config is_multimodal "
-            "model_path num_hidden_layers revision swa_attention_layer_ids",
+            "context_len dtype full_attention_layer_ids head_dim hf_config hf_text_config "
+            "is_multimodal model_path num_hidden_layers revision swa_attention_layer_ids",
         ),
         Use("srt.disaggregation.base.conn:KVArgs", "kv_layout", since="0.5.23"),
         Use("srt.disaggregation.base.conn:KVArgs", "draft_kv_ring_paged", since="1.0.1"),
@@ -310,6 +320,11 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.layers.amx_utils", "use_intel_amx_backend"),
         Use("srt.layers.linear:ColumnParallelLinear", "output_partition_sizes"),
         Use("srt.layers.linear:LinearBase", "quant_method"),
+        Use("srt.layers.vocab_parallel_embedding:VocabParallelEmbedding", "shard_indices"),
+        Use(
+            "srt.layers.vocab_parallel_embedding:VocabParallelEmbeddingShardIndices",
+            "org_vocab_start_index org_vocab_end_index",
+        ),
         Use("srt.lora.layers:BaseLayerWithLoRA", "base_layer"),
         Mention("srt.model_loader.loader", "load_weights"),
     ],

@@ -176,6 +176,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             weights.follow_engine_core(core)
             prompts.digest_in_input_thread(core, self.kv_role, held_back)
             health.answer_in_engine_core(core, self.extra)
+        elif role is KVConnectorRole.SCHEDULER:
+            weights.cannot_follow(self.extra, "engine core")
         self.pause = Pause(self.scheduler.wrapped, core, self.extra["numbers"], self.sends.resumed)
         self.readiness: health.Readiness | None = None
         self._device = torch.device("cpu")

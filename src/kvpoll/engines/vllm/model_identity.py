@@ -52,6 +52,7 @@ def _identify_model(
         path=model_config.model,
         revision=model_config.revision,
         cache=vllm_config.load_config.download_dir,
+        outer=model_config.hf_config.to_dict(),
     )
 
 

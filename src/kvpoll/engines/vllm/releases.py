@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines.internals import Feature, Internals
-from kvpoll.engines.vllm.used_names import USES
+from kvpoll.engines.vllm.used_names import HARMLESS, USES
 
 if TYPE_CHECKING:
     import torch
@@ -53,6 +53,7 @@ MEDIA: Final = Feature(
         ),
         **_members("v1.request:Request", "cache_salt block_hashes update_block_hashes"),
     },
+    purposes=("serving media that only prefill has",),
 )
 EMBEDDINGS: Final = Feature(
     name="prompt embeddings",
@@ -66,6 +67,7 @@ LORA: Final = Feature(
         f"{_REQUEST}.lora_request": (),
         **_members("lora.request:LoRARequest", "lora_name lora_path lora_int_id"),
     },
+    purposes=("comparing LoRA adapters",),
 )
 SHORTENING: Final = Feature(
     name="sliding windows, recurrent state and multi-module MTP",
@@ -87,6 +89,7 @@ SHORTENING: Final = Feature(
             **_members("config:VllmConfig", "num_hash_lookahead_tokens"),
         }
     },
+    purposes=("shortening a prompt",),
 )
 STATES: Final = Feature(
     name="recurrent state",
@@ -218,6 +221,7 @@ FIRST_TOKEN: Final = Feature(
             "return_sampling_mask",
         ),
     },
+    purposes=("handing over prefill's first token",),
 )
 HEALTH: Final = Feature(
     name="reporting its health through /health",
@@ -314,6 +318,7 @@ INTERNALS: Final = Internals(
         METRICS,
     ),
     uses=USES,
+    harmless=HARMLESS,
 )
 
 NEWER_HOOKS: Final = frozenset(

@@ -1,8 +1,8 @@
-"""The internals of vLLM whose absence gives a warning at startup, by what the adapter needs them
-for.
+"""The internals of vLLM that the adapter touches, by what it needs them for.
 
-Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the
-adapter touches a name that is in neither place.
+A missing one refuses the server, unless its purpose is ``HARMLESS`` or belongs to a feature in
+``releases``. That module lists the other internals. A test fails if the adapter touches a name that
+is in neither place.
 """
 
 from __future__ import annotations
@@ -10,6 +10,18 @@ from __future__ import annotations
 from typing import Final
 
 from kvpoll.engines.uses import Mention, Use
+
+HARMLESS: Final = (
+    "serving behind the Rust frontend",
+    "ending a request with an error",
+    "letting decode skip tokenizing",
+    "passing on KV checksums",
+    "freeing prefill's blocks when decode rejects a request",
+    "keeping the samples of a call on one DP rank",
+    "waking an idle engine",
+    "reporting its health and metrics",
+)
+"""The purposes on which right KV does not depend."""
 
 USES: Final[dict[str, list[Use]]] = {
     "the connector's hooks": [
@@ -256,6 +268,13 @@ USES: Final[dict[str, list[Use]]] = {
         Use("lora.layers.base_linear:BaseLinearLayerWithLoRA", "base_layer"),
         Use("model_executor.layers.linear:ColumnParallelLinear", "output_partition_sizes"),
         Use("model_executor.layers.linear:LinearBase", "quant_method"),
+        Use(
+            "model_executor.layers.vocab_parallel_embedding:VocabParallelEmbedding", "shard_indices"
+        ),
+        Use(
+            "model_executor.layers.vocab_parallel_embedding:VocabParallelEmbeddingShardIndices",
+            "org_vocab_start_index org_vocab_end_index",
+        ),
         Use(
             "model_executor.model_loader.base_loader",
             "initialize_model process_weights_after_loading",

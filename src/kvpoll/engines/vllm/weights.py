@@ -32,6 +32,7 @@ from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
 from kvpoll.engines.weights import checkpoints, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec import file_limits
+from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
     from vllm.config import ModelConfig, VllmConfig
@@ -104,9 +105,7 @@ class Updates:
         model_runner = getattr(worker, "model_runner", None)
         self._lora_manager: WorkerLoRAManager = getattr(model_runner, "lora_manager", None)
         if self._worker is None:
-            logger.warning(
-                "kvpoll has not found vLLM's worker, so it cannot follow updates of the weights"
-            )
+            cannot_follow(given, "worker")
             return
         PATCHES.replace(self._worker, "Worker.kvpoll_updates", self)
         for name in FOLLOWED:
@@ -157,10 +156,6 @@ class Updates:
     def problem(self, stamp: bytes | None, adapter: Adapter | None) -> str | None:
         """Return why decode must not use KV with this stamp now, or None."""
         return self.weights.problem(stamp, self._describe(adapter))
-
-    def is_compared(self, stamp: bytes | None, adapter: Adapter | None) -> bool:
-        """Return whether ``problem`` leaves out no part of the weights for this stamp."""
-        return self.weights.is_compared(stamp, self._describe(adapter))
 
     def _describe(self, adapter: Adapter | None) -> stamps.Adapter | None:
         """Describe an adapter as it is loaded, or by its files if vLLM has yet to load it."""
@@ -339,6 +334,20 @@ class Updates:
         return models
 
 
+def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
+    """Raise BadInput, because this object of vLLM, which updates the weights, was not found.
+
+    An engine without a model has neither, so it may run with a label or without the check.
+    """
+    problem = f"kvpoll has not found vLLM's {missing}, so it cannot follow updates of the weights"
+    if not given.get("model") and "weights" not in given.get("skip_checks", ()):
+        raise BadInput(
+            f"{problem}; install a tested release of vLLM, or, if the weights never change, "
+            "set the option model to the same label on both servers"
+        )
+    logger.warning("%s", problem)
+
+
 def follow_engine_core(core: EngineCore) -> None:
     """Tell the workers about the RPCs and the weight versions that reach vLLM's ``EngineCore``."""
 
@@ -377,7 +386,7 @@ def _described_adapter(
         if file.suffix == ".safetensors"
         else torch.load(file, "cpu", weights_only=True)
     )
-    samples = {name: tensors.sample(tensor, dtype) for name, tensor in found.items()}
+    samples = {name: tensors.sample(tensor, dtype, name) for name, tensor in found.items()}
     return stamps.Adapter.of(samples, json.loads(config), path)
 
 

@@ -32,7 +32,7 @@ from kvpoll.runtime import (
 )
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec.vocabulary import DECLINED
-from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
+from kvpoll.statemachine.decode.receipts import OTHER_PROMPT
 from kvpoll.statemachine.scheduling.pins import FailedLoads
 from kvpoll.statemachine.scheduling.room_choice import ROOM_IN_USE
 
@@ -381,9 +381,9 @@ class PrefillWorker(Worker[PrefillTransfer]):
             transfer.abort(DECLINED)
 
     def _admit(self, rid: str, room: int, bootstrap: str) -> PrefillTransfer:
-        return self.endpoint.admit(
-            room, rid=rid, on_poll=self._polled, on_pages_free=self.notify, computing=True
-        )
+        transfer = self.endpoint.admit(room, rid=rid, on_poll=self._polled, computing=True)
+        transfer._on_returned = self.notify
+        return transfer
 
     def forward_enqueued(self) -> None:
         """Queue this step's early sends behind its kernels, which are all on the device by now."""
@@ -472,7 +472,7 @@ class PrefillWorker(Worker[PrefillTransfer]):
         """Release a transfer that has ended. vLLM may continue when its pages are free."""
         if transfer is not None:
             transfer.release()
-        return transfer is None or bool(transfer.pages_free)
+        return transfer is None or bool(transfer.has_returned_pages)
 
 
 class DecodeWorker(Worker[DecodeTransfer]):
@@ -554,9 +554,9 @@ class DecodeWorker(Worker[DecodeTransfer]):
             self._submit_if_ready(rid)
 
     def _admit(self, rid: str, room: int, bootstrap: str) -> DecodeTransfer:
-        return self.endpoint.admit(
-            room, bootstrap, rid=rid, on_poll=self._polled, on_pages_free=self.notify
-        )
+        transfer = self.endpoint.admit(room, bootstrap, rid=rid, on_poll=self._polled)
+        transfer._on_returned = self.notify
+        return transfer
 
     def _submit(self, transfer: DecodeTransfer, blocks: Blocks, digest: bytes) -> None:
         transfer.publish(
@@ -567,7 +567,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
         for rid in ended & self.awaited.keys():
             self._abort(CLIENT_LEFT, rid)
         if self.failed_loads.pinned:
-            self.failed_loads.unpin_free(lambda transfer: transfer.pages_free)
+            self.failed_loads.unpin_free(lambda transfer: transfer.has_returned_pages)
         done = self._take_finished()
         for rid in done:
             self.publish_after.pop(rid, None)
@@ -625,7 +625,7 @@ class DecodeWorker(Worker[DecodeTransfer]):
         return True
 
     def _commit(self, rid: str, transfer: DecodeTransfer) -> None:
-        """Accept a load without waiting for ``pages_free``, which would cost a step.
+        """Accept a load without waiting for its pages to return, which would cost a step.
 
         No write is left by now, and the endpoint carries out this release before any later
         request's ``publish`` of the same blocks.
@@ -643,14 +643,14 @@ class DecodeWorker(Worker[DecodeTransfer]):
         offer = None if row is None else Offer.of_row(row)
         if offer is not None:
             # The token also depends on weights that the KV does not, such as the output head.
-            is_compared = self.updates.is_compared(stamp, self.adapters.get(rid))
+            is_compared = self.updates.weights.is_compared(stamp)
             self._next_report().offers[rid] = offer if is_compared else "weights"
 
     def _report_failure(self, rid: str, transfer: DecodeTransfer, is_duplicate: bool) -> None:
         """Release a failed load, and pin its blocks if prefill may still write them."""
         block_ids = self._block_ids(rid)
         transfer.release()
-        self.failed_loads.add(transfer, block_ids, transfer.pages_free)
+        self.failed_loads.add(transfer, block_ids, transfer.has_returned_pages)
         self.failed.add(rid)
         if transfer.given_up_as == CLIENT_LEFT:
             return

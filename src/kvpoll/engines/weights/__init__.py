@@ -5,6 +5,7 @@ samples its weights, prefill sends a digest of its samples with each transfer (t
 decode compares that with its own. In the order in which the data flows:
 
 * ``tensors`` samples each tensor that passes the model's ``load_weights``.
+* ``rows`` adds what a sample would miss: single tokens and single experts.
 * ``corners`` samples the model's parameters, for loaders that bypass that method.
 * ``digests`` reduces the samples to one digest for each part of the model.
 * ``stamps`` follows updates, and makes the stamps. Start reading there.
@@ -12,8 +13,9 @@ decode compares that with its own. In the order in which the data flows:
 
 Two modules describe weights by their files instead:
 
-* ``checkpoints`` samples the files, as peers of releases 0.2.0 and 0.3.0 expect.
+* ``checkpoints`` samples the files, which stand for weights that cannot be compared otherwise.
 * ``file_weights`` makes stamps from those samples, for an engine that embeds the runtime.
 
-Only ``tensors`` imports torch. ``engines.identity`` covers the model's settings and the prompt.
+Only ``tensors`` and ``corners`` need torch. ``engines.identity`` covers the model's settings and
+the prompt.
 """

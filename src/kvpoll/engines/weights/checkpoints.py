@@ -1,9 +1,10 @@
-"""Samples a checkpoint's files, which is how releases 0.2.0 and 0.3.0 describe weights."""
+"""Samples a checkpoint's files."""
 
 from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -15,6 +16,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvpoll.engines.weights import rows
+
 RANGES: Final = 256
 """Into how many ranges a file without named tensors is cut."""
 
@@ -23,8 +26,7 @@ HEAD_BYTES: Final = 4096
 
 PIECE_BYTES: Final = 1024
 
-PIECES: Final = 4
-"""A tensor's sample is this many pieces, spread evenly from its first byte to its last."""
+ROWS_DIGEST_BYTES: Final = 6
 
 READERS: Final = 16
 """How many files are read at a time. On a network file system, the reads mostly wait."""
@@ -57,6 +59,7 @@ class Range(NamedTuple):
     file: Path
     begin: int
     end: int
+    shape: tuple[int, ...] = ()
 
     @property
     def nbytes(self) -> int:
@@ -64,10 +67,15 @@ class Range(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """Holds a tensor's size, and a digest of its pieces; b"" if its contents are unknown."""
+    """Describes a tensor as it is stored.
+
+    * digest: covers its pieces; b"" if its contents are unknown.
+    * rows: its ``rows.digest``, or b"" if it needs none.
+    """
 
     nbytes: int
     digest: bytes
+    rows: bytes = b""
 
 
 UNKNOWN_SAMPLE: Final = Sample(nbytes=0, digest=b"")
@@ -141,7 +149,9 @@ def of_files(spans: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Samp
         with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
             for name, new in chain.from_iterable(pool.map(_sample_file, by_file)):
                 if name in samples:  # Several ranges have this name, as with ``WHOLE``.
-                    samples[name] = sample(new.nbytes, (samples[name].digest, new.digest))
+                    known = samples[name]
+                    both = sample(new.nbytes, (known.digest, new.digest))
+                    samples[name] = both._replace(rows=rows.digest((known.rows, new.rows)))
                 else:
                     samples[name] = new
     except OSError:
@@ -154,10 +164,24 @@ def digest(samples: Mapping[str, Sample], more: str = "") -> str:
 
     It is "" if there are no samples, or if one is unknown.
     """
-    counted = sorted(without_derived(samples).items())
-    if not counted or not all(sampled.digest for _, sampled in counted):
+    counted = [(name, (each.nbytes, each.digest)) for name, each in _counted(samples)]
+    if not counted:
         return ""
     return hashlib.sha256(msgspec.msgpack.encode([counted, more])).hexdigest()[:16]
+
+
+def digest_with_rows(samples: Mapping[str, Sample]) -> bytes:
+    """Return a digest that also covers the samples' ``rows``; b"" where ``digest`` is ""."""
+    counted = _counted(samples)
+    if not counted:
+        return b""
+    return hashlib.sha256(msgspec.msgpack.encode(counted)).digest()[:ROWS_DIGEST_BYTES]
+
+
+def _counted(samples: Mapping[str, Sample]) -> list[tuple[str, Sample]]:
+    """Return the samples of a digest in order, or none if one is unknown."""
+    counted = sorted(without_derived(samples).items())
+    return counted if all(sampled.digest for _, sampled in counted) else []
 
 
 def without_derived(samples: Mapping[str, Sample]) -> dict[str, Sample]:
@@ -172,17 +196,35 @@ def _sample_file(spans: list[Range]) -> list[tuple[str, Sample]]:
         for span in spans:
             contents = [
                 os.pread(file.fileno(), size, span.begin + offset)
-                for offset, size in pieces(span.nbytes)
+                for offset, size in rows.pieces(span.nbytes, PIECE_BYTES)
             ]
-            samples.append((span.name, sample(span.nbytes, contents)))
+            sampled = sample(span.nbytes, contents)._replace(rows=_rows(file.fileno(), span))
+            samples.append((span.name, sampled))
     return samples
 
 
-def pieces(length: int, size: int = PIECE_BYTES) -> list[tuple[int, int]]:
-    """Return the offset and the size of each piece of a tensor."""
-    if length <= PIECES * size:
-        return [(0, length)]
-    return [((length - size) * number // (PIECES - 1), size) for number in range(PIECES)]
+def _rows(descriptor: int, span: Range) -> bytes:
+    """Return the ``rows.digest`` of a range, or b"" if it needs none."""
+    if span.name == WHOLE:
+        # Its tensors cannot be located, so the first range of such a file sums all of it.
+        cover = None if span.begin else rows.Cover(1, [(0, span.nbytes)])
+    else:
+        cover = rows.cover(span.name, span.shape)
+    if cover is None:
+        return b""
+    if cover.is_whole:
+        return rows.digest(
+            rows.block_sums(os.pread(descriptor, min(rows.CHUNK_VALUES, span.end - at), at))
+            for at in range(span.begin, span.end, rows.CHUNK_VALUES)
+        )
+    size = math.prod(span.shape)
+    width = max(span.nbytes // size, 1)
+    contents = [
+        os.pread(descriptor, count * width, begin + first * span.nbytes // size)
+        for begin in range(span.begin, span.end, max(span.nbytes // cover.slices, 1))
+        for first, count in cover.pieces
+    ]
+    return rows.digest([rows.block_sums(b"".join(contents))])
 
 
 def sample(nbytes: int, contents: Iterable[bytes]) -> Sample:
@@ -202,7 +244,8 @@ def _by_name(file: Path) -> list[Range]:
         for name, entry in header.items():
             if name != "__metadata__":
                 begin, end = entry["data_offsets"]
-                tensors.append(Range(name, file, data_start + begin, data_start + end))
+                shape = tuple(map(int, entry.get("shape", ())))
+                tensors.append(Range(name, file, data_start + begin, data_start + end, shape))
     except (AttributeError, KeyError, TypeError):
         raise ValueError(f"{file} is no safetensors file") from None
     return tensors

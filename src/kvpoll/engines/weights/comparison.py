@@ -1,7 +1,7 @@
 """The contents of a stamp, and the rules by which decode compares prefill's with its own.
 
-Only evidence of a difference refuses a transfer. A part of the model that cannot be compared is
-left to the operator's weight versions. Without those it is reported, and the transfer is served.
+A transfer needs evidence that each part of the model is equal. For a part that cannot be compared,
+that is the operator's weight version, or equal files on two servers that have not been updated.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ import msgspec
 
 from kvpoll.engines.weights import digests
 from kvpoll.engines.weights.digests import PARTS, UNKNOWN, are_comparable, split_parts
+from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES
 from kvpoll.runtime.system.decoding import decodable
 
 DIFFERS: Final = "layout_mismatch: weights of the model differs"
 SKIP: Final = 'or set the option skip_checks to ["weights"]'
 NAME_THEM: Final = f"if they are equal, give both servers the same weight version, {SKIP}"
+LABEL_THEM: Final = "if they are equal, set the option model to the same label on both servers"
 
 SHORT_DIGEST_BYTES: Final = 4
 
@@ -46,6 +48,14 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     * adapter, prompt: see ``stamps.Adapter``.
     * corners: ``corners.digest`` at the start.
     * is_updated: the weights may have changed since the start.
+
+    Release 0.9.0 lacks the others, which notice a change of single rows (see ``rows``). Each is
+    compared if both sides have it:
+
+    * files: ``stored`` with the rows; b"" if a tensor is unknown, and None in an older stamp.
+    * rows: ``digests.rows_digest`` of each part, joined.
+    * token_rows: ``corners.token_digest``, until an update.
+    * adapter_rows: see ``stamps.Adapter``.
     """
 
     stored: str
@@ -62,13 +72,17 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     prompt: bytes = b""
     corners: bytes = b""
     is_updated: bool = False
+    files: bytes | None = None
+    rows: bytes = b""
+    token_rows: bytes = b""
+    adapter_rows: bytes = b""
 
 
 class Comparison(NamedTuple):
     """The result of comparing two servers' weights.
 
     * problem: why the KV is refused, or None.
-    * uncompared: the parts of which nothing is known.
+    * uncompared: the parts for which it is refused because nothing is known of them.
     """
 
     problem: str | None = None
@@ -81,6 +95,20 @@ def read_stamp(stamp: bytes | None) -> Description | None:
         return msgspec.msgpack.decode(stamp or b"", type=Description)
     except msgspec.MsgspecError:
         return None
+
+
+def encode_stamp(own: Description) -> bytes:
+    """Encode a stamp. If it is too long, the fields that are needed least give way."""
+    replace = msgspec.structs.replace
+    shorter = own
+    if own.parts:  # Every peer that has parts compares those instead.
+        shorter = replace(own, stored="", is_exact=False, stored_draft="")
+    shortest = replace(shorter, stored_adapter="") if own.adapter else shorter
+    for fields in (own, shorter, shortest):
+        data = msgspec.msgpack.encode(fields)
+        if len(data) <= STAMP_DATA_BYTES:
+            return data
+    return msgspec.msgpack.encode(replace(shortest, corners=b"", token_rows=b"", replaced=b""))
 
 
 def short_digest(parts: bytes) -> bytes:
@@ -97,7 +125,7 @@ def compare(stamp: bytes | None, decode: Description) -> Comparison:
             return Comparison()
         return Comparison(
             f"{DIFFERS}: prefill's description of them is unreadable; "
-            "run the same kvpoll on both servers"
+            "retry if prefill has just restarted, or else run the same kvpoll on both servers"
         )
     if not (prefill.is_checked and decode.is_checked):
         # The option skips the model. Two adapters whose tensors are known must still agree.
@@ -105,9 +133,14 @@ def compare(stamp: bytes | None, decode: Description) -> Comparison:
         return Comparison(_adapter_problem(prefill, decode) if has_adapters else None)
 
     problem, uncompared = _compare_models(prefill, decode)
-    if "" in _adapter_digests(prefill, decode):
-        uncompared += ("a LoRA adapter",)
     problem = problem or _draft_problem(prefill, decode) or _adapter_problem(prefill, decode)
+    has_unknown_adapter = "" in _adapter_digests(prefill, decode)
+    if problem is None and has_unknown_adapter and not _have_versions(prefill, decode):
+        return Comparison(
+            "layout_mismatch: the weights of the LoRA adapter were not found; "
+            "load it from a folder, or give both servers the same weight version",
+            uncompared=("a LoRA adapter",),
+        )
     return Comparison(problem, uncompared)
 
 
@@ -130,7 +163,11 @@ def _compare_models(prefill: Description, decode: Description) -> Comparison:
         result = Comparison(_stored_problem(prefill, decode))
     if result.problem is None:
         return result
-    names = f"prefill has {_name(prefill, has_parts)}, decode has {_name(decode, has_parts)}"
+    has_rows = _have_rows(prefill, decode)
+    names = ", ".join(
+        f"{role} has {_name(side, has_parts, has_rows)}"
+        for role, side in (("prefill", prefill), ("decode", decode))
+    )
     return result._replace(problem=f"{DIFFERS}: {names}; {result.problem}")
 
 
@@ -138,14 +175,18 @@ def _have_versions(prefill: Description, decode: Description) -> bool:
     return bool(prefill.version and decode.version)
 
 
-def _name(side: Description, has_parts: bool) -> str:
+def _have_rows(prefill: Description, decode: Description) -> bool:
+    return prefill.files is not None and decode.files is not None
+
+
+def _name(side: Description, has_parts: bool, has_rows: bool) -> str:
     """Name one server's weights in a message, by the digest that was compared."""
     if not has_parts:
-        digest = side.stored
+        digest = (side.files or b"").hex() if has_rows else side.stored
     elif UNKNOWN not in split_parts(side.parts):
-        digest = short_digest(side.parts).hex()
+        digest = short_digest(side.parts + (side.rows if has_rows else b"")).hex()
     elif side.corners and not side.is_updated:
-        digest = short_digest(side.corners).hex()
+        digest = short_digest(side.corners + (side.token_rows if has_rows else b"")).hex()
     else:
         digest = ""
     version = f" (version {side.version})" if side.version else ""
@@ -157,8 +198,10 @@ def _compare_parts(prefill: Description, decode: Description) -> Comparison:
 
     The loaded tensors decide. Where they cannot, the parameters of the start do, until an update.
     """
-    by_tensors = _equality_by_part(prefill.parts, decode.parts)
-    by_corners = _equality_by_part(prefill.corners, decode.corners)
+    by_tensors = _equality_by_part(prefill.parts, decode.parts, prefill.rows, decode.rows)
+    by_corners = _equality_by_part(
+        prefill.corners, decode.corners, prefill.token_rows, decode.token_rows
+    )
     is_updated = prefill.is_updated or decode.is_updated
     is_equal = by_tensors if is_updated else by_corners | by_tensors
     different = [part for part in PARTS if is_equal.get(part) is False]
@@ -169,8 +212,9 @@ def _compare_parts(prefill: Description, decode: Description) -> Comparison:
     uncompared = tuple(part for part in PARTS if part not in is_equal)
     if not uncompared or _have_versions(prefill, decode):
         return Comparison()
+    if not is_updated and _have_same_files(prefill, decode):
+        return Comparison()
 
-    # The digests prove nothing, but the history of updates still may.
     only_start_was_equal = not by_tensors and bool(by_corners) and all(by_corners.values())
     for name, side, peer in (("prefill", prefill, decode), ("decode", decode, prefill)):
         had_peers_weights = side.replaced == short_digest(peer.parts)
@@ -179,25 +223,42 @@ def _compare_parts(prefill: Description, decode: Description) -> Comparison:
             return Comparison(
                 f"{name} has replaced the weights that the other server still has; {NAME_THEM}"
             )
-    has_unknown_part = UNKNOWN in split_parts(prefill.parts + decode.parts)
-    if has_unknown_part and prefill.version != decode.version:
-        return Comparison(f"only one has a weight version; {NAME_THEM}")
-    return Comparison(uncompared=uncompared)
+    if prefill.version or decode.version:
+        remedy = f"only one has a weight version; {NAME_THEM}"
+    else:
+        # A label stands only for the weights of the start.
+        remedy = NAME_THEM if is_updated else LABEL_THEM
+    return Comparison(f"kvpoll cannot compare: {', '.join(uncompared)}; {remedy}", uncompared)
 
 
-def _equality_by_part(prefill_parts: bytes, decode_parts: bytes) -> dict[str, bool]:
-    """Return whether each part is equal, for those that can be compared."""
+def _have_same_files(prefill: Description, decode: Description) -> bool:
+    if _have_rows(prefill, decode):
+        return bool(prefill.files) and prefill.files == decode.files
+    return bool(prefill.stored) and prefill.stored == decode.stored
+
+
+def _equality_by_part(
+    prefill_parts: bytes, decode_parts: bytes, prefill_rows: bytes, decode_rows: bytes
+) -> dict[str, bool]:
+    """Return whether each part is equal, for those that can be compared.
+
+    The digests of rows may cover only the first parts, or none.
+    """
     is_equal = {}
-    rows = zip(PARTS, split_parts(prefill_parts), split_parts(decode_parts), strict=False)
-    for part, on_prefill, on_decode in rows:
+    parts = zip(PARTS, split_parts(prefill_parts), split_parts(decode_parts), strict=False)
+    for part, on_prefill, on_decode in parts:
         if are_comparable(on_prefill, on_decode):
             is_equal[part] = on_prefill == on_decode
+    rows = (split_parts(joined, digests.VALUE_BYTES) for joined in (prefill_rows, decode_rows))
+    for part, on_prefill, on_decode in zip(PARTS, *rows, strict=False):
+        if part in is_equal and on_prefill != on_decode:
+            is_equal[part] = False
     return is_equal
 
 
 def _stored_problem(prefill: Description, decode: Description) -> str | None:
     """Compare by ``stored``, for a label or for a peer of release 0.3.0, which does the same."""
-    if prefill.stored and prefill.stored == decode.stored:
+    if _have_same_files(prefill, decode):
         return None
     if prefill.is_exact and decode.is_exact:
         return "load the same weights on both servers"
@@ -227,9 +288,13 @@ def _draft_problem(prefill: Description, decode: Description) -> str | None:
 
 def _adapter_digests(prefill: Description, decode: Description) -> tuple[str | None, str | None]:
     """Return the best digests that both sides have. None is no adapter, and "" an unknown one."""
+    on_prefill, on_decode = prefill.stored_adapter, decode.stored_adapter
     if prefill.adapter and decode.adapter:
-        return prefill.adapter.hex(), decode.adapter.hex()
-    return prefill.stored_adapter, decode.stored_adapter
+        on_prefill, on_decode = prefill.adapter.hex(), decode.adapter.hex()
+    are_alike = bool(prefill.adapter) == bool(decode.adapter)
+    if on_prefill == on_decode and are_alike and prefill.adapter_rows and decode.adapter_rows:
+        return prefill.adapter_rows.hex(), decode.adapter_rows.hex()
+    return on_prefill, on_decode
 
 
 def _adapter_problem(prefill: Description, decode: Description) -> str | None:

@@ -4,14 +4,17 @@ However TP splits a matrix, the first rank's share begins with the first row and
 whole. So that corner is the same for all parallel sizes. Parameters that are quantized or
 rearranged for a kernel are left out, and so are experts, because their place and format depend on
 the deployment.
+
+The embeddings and the output head are split by tokens, so each of their rows is summed as well.
 """
 
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from kvpoll.engines.weights import digests
 
@@ -27,6 +30,13 @@ OPTIONAL: Final = re.compile(r"vis(ion|ual)|audio|projector|lora|mtp")
 
 Corners = dict[str, digests.Sample | None]
 """By parameter name; None for one that cannot be sampled."""
+
+TokenRows = dict[str, bytes]
+"""The sum of each row of one rank's share of a table, by "parameter name@first token"."""
+
+TOKEN_PARTS: Final = ("output head", "embeddings")
+
+T = TypeVar("T")
 
 
 def of_model(model: torch.nn.Module) -> Corners:
@@ -68,7 +78,7 @@ def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
         return None
     if weight.ndim == 1:
         values = weight.data[:COLUMNS]
-    elif part in ("embeddings", "output head"):
+    elif part in TOKEN_PARTS:
         values = weight.data[:VOCABULARY_ROWS, :COLUMNS]
     else:
         # A fused layer has one matrix after the other, such as q, k and v.
@@ -82,15 +92,56 @@ def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
     )
 
 
-def merged(ranks: Iterable[Corners]) -> Corners:
+def token_rows(model: torch.nn.Module) -> TokenRows:
+    """Sum the rows of this rank's share of the embeddings and the output head, without padding."""
+    import torch
+
+    found: TokenRows = {}
+    for path, module in model.named_modules():
+        share = getattr(module, "shard_indices", None)
+        if share is None or OPTIONAL.search(path) or hasattr(module, "base_layer"):
+            continue
+        weight = _plain_weight(module)
+        if weight is None or weight.ndim != 2:
+            continue
+        first = share.org_vocab_start_index
+        data = weight.data[: share.org_vocab_end_index - first].contiguous().view(torch.uint8)
+        if not data.shape[1] % 8:
+            data = (data.clone() if data.storage_offset() % 8 else data).view(torch.int64)
+        name = f"{path.replace('.base_layer', '')}.weight@{first:012}"
+        found[name] = data.sum(dim=1).cpu().numpy().tobytes()
+    return found
+
+
+def token_digest(shares: TokenRows) -> bytes:
+    """Return a digest for each of ``TOKEN_PARTS``, joined; b"" if nothing was summed.
+
+    It is the same for all parallel sizes. A head that repeats the embeddings counts as none.
+    """
+    if not shares:
+        return b""
+    tables: dict[str, bytes] = defaultdict(bytes)
+    for key, sums in sorted(shares.items()):
+        tables[key.rpartition("@")[0]] += sums
+    heads, embeddings = (
+        {sums for name, sums in tables.items() if digests.part_of(name) == part}
+        for part in TOKEN_PARTS
+    )
+    return b"".join(
+        digests.hashed(sorted(of_part), digests.VALUE_BYTES)
+        for of_part in (heads - embeddings, embeddings)
+    )
+
+
+def merged(ranks: Iterable[dict[str, T]]) -> dict[str, T]:
     """Merge the corners of all ranks, given in rank order. Each stage's first TP rank wins."""
-    corners: Corners = {}
+    corners: dict[str, T] = {}
     for of_rank in reversed(list(ranks)):
         corners |= of_rank
     return corners
 
 
-def on_stage(corners: Corners, is_last: bool) -> Corners:
+def on_stage(corners: dict[str, T], is_last: bool) -> dict[str, T]:
     """Leave out the output head and the final norm, unless this is the last pipeline stage.
 
     An earlier stage may have them without ever loading them.

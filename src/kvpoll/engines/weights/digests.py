@@ -48,12 +48,14 @@ class Sample(NamedTuple):
     * form: its shape and dtype.
     * values: a digest of some of its values, or b"" if they are unknown.
     * stored: the sample that a peer of release 0.3.0 expects.
+    * rows: its ``rows.digest``, or b"" if it needs none.
     """
 
     size: int
     form: str
     values: bytes
     stored: checkpoints.Sample = checkpoints.UNKNOWN_SAMPLE
+    rows: bytes = b""
 
 
 UNKNOWN_SAMPLE: Final = Sample(size=0, form="", values=b"")
@@ -92,6 +94,12 @@ def digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
     return hashed(forms, FORM_BYTES) + hashed(tensors, VALUE_BYTES)
 
 
+def rows_digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
+    """Return the digest of the ``rows`` of one part. It adds to a ``digest`` that is known."""
+    summed = [(_without_prefix(name), sample.rows) for name, sample in samples if sample.rows]
+    return hashed(sorted(summed), VALUE_BYTES)
+
+
 def combined(parts: list[bytes]) -> bytes:
     """Return one digest in the format of a part's for several parts, or b"" if any is unknown."""
     if not parts or UNKNOWN in parts:
@@ -99,9 +107,9 @@ def combined(parts: list[bytes]) -> bytes:
     return hashed(forms_of(parts), FORM_BYTES) + hashed(parts, VALUE_BYTES)
 
 
-def split_parts(joined: bytes) -> list[bytes]:
+def split_parts(joined: bytes, size: int = PART_BYTES) -> list[bytes]:
     """Split the digests of all parts, as a stamp holds them."""
-    return [joined[start : start + PART_BYTES] for start in range(0, len(joined), PART_BYTES)]
+    return [joined[start : start + size] for start in range(0, len(joined), size)]
 
 
 def forms_of(parts: list[bytes]) -> list[bytes]:

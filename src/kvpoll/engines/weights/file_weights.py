@@ -114,17 +114,13 @@ class Weights(stamps.Stamper):
         if record.stored != old or has_unknown:
             record.changes += 1
 
-    def _on_uncompared(self, parts: tuple[str, ...]) -> str | None:
-        """Refuse the transfer, as release 0.3.0 did. Here only an adapter can be uncompared."""
-        return (
-            "layout_mismatch: the weights of the LoRA adapter were not found; "
-            f"load it from a folder, {SKIP}"
-        )
-
     def _describe(self) -> Description:
         stored = checkpoints.digest(self.loaded.stored)
         return msgspec.structs.replace(
-            self._own, stored=stored, is_exact=self._is_exact and bool(stored)
+            self._own,
+            stored=stored,
+            is_exact=self._is_exact and bool(stored),
+            files=checkpoints.digest_with_rows(self.loaded.stored),
         )
 
 
@@ -143,8 +139,10 @@ def adapter_weights(
             config = json.loads(file_limits.SETTINGS.read(file))
         samples = _of_files(path)
     else:
-        samples = {name: _of_tensor(tensor) for name, tensor in tensors.items()}
-    return checkpoints.digest(samples, stamps.scale_of(config or {}))
+        samples = {name: _of_tensor(name, tensor) for name, tensor in tensors.items()}
+    stored = checkpoints.digest(samples, stamps.scale_of(config or {}))
+    rows = checkpoints.digest_with_rows(samples)[: digests.VALUE_BYTES]
+    return f"{stored}{stamps.ROWS_MARK}{rows.hex()}" if stored else ""
 
 
 @contextmanager
@@ -160,7 +158,7 @@ def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
 
     def sampled(entry: NamedTensor) -> NamedTensor:
         name, tensor = entry[:2]
-        loaded[name] = _of_tensor(tensor)
+        loaded[name] = _of_tensor(name, tensor)
         return entry
 
     def load_sampled(weights: Iterable[NamedTensor], *rest: object, **kwargs: object) -> object:
@@ -190,7 +188,7 @@ def _of_files(
     return checkpoints.of_files(checkpoints.ranges(path, revision, cache), {})
 
 
-def _of_tensor(tensor: torch.Tensor) -> Sample:
+def _of_tensor(name: str, tensor: torch.Tensor) -> Sample:
     from kvpoll.engines.weights.tensors import sample  # It imports torch, which is optional.
 
-    return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else UNKNOWN_SAMPLE
+    return sample(tensor, tensor.dtype, name).stored if hasattr(tensor, "dtype") else UNKNOWN_SAMPLE

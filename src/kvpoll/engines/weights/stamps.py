@@ -23,27 +23,29 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from functools import lru_cache
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import msgspec
 
 from kvpoll.engines.weights import checkpoints, corners, digests
-from kvpoll.engines.weights.comparison import Description, compare, read_stamp, short_digest
-from kvpoll.engines.weights.digests import UNKNOWN, forms_of, split_parts
+from kvpoll.engines.weights.comparison import (
+    Description,
+    compare,
+    encode_stamp,
+    read_stamp,
+    short_digest,
+)
+from kvpoll.engines.weights.digests import PARTS, UNKNOWN, forms_of, split_parts
 from kvpoll.moved import forward
-from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES, Stamp, lacks_stamps
+from kvpoll.runtime.pools.aux_row import Stamp, lacks_stamps
 
 if TYPE_CHECKING:
     from kvpoll.engines.weights.tensors import Loaded
-
-logger = logging.getLogger("kvpoll.runtime")
 
 NOT_FROM_FILES: Final = ("remote", "remote_instance", "modelexpress", "tensorizer")
 """The load formats with which an engine's weights need not be those of its model's folder."""
@@ -57,6 +59,9 @@ VERSION_CHARS_MAX: Final = 48
 ADAPTER_DIGEST_BYTES: Final = 8
 """The size in a stamp of an adapter's digest, and of its prompt's."""
 
+ROWS_MARK: Final = " rows "
+"""In an adapter's description as text, this precedes the digest of its rows."""
+
 Files = tuple[str, str | None, str | None]
 """The path, revision and download folder of a model."""
 
@@ -67,11 +72,13 @@ class Adapter(NamedTuple):
     * digest: the digest of its tensors and their scale; empty if they are unknown.
     * stored: the same, as release 0.3.0 computes it.
     * prompt: the request's digest without the adapter, if the engine uses ``has_prompt``.
+    * rows: the ``digests.rows_digest`` of its tensors.
     """
 
     digest: bytes = b""
     stored: str = ""
     prompt: bytes = b""
+    rows: bytes = b""
 
     @classmethod
     def of(
@@ -85,7 +92,11 @@ class Adapter(NamedTuple):
         tensors = digests.digest(samples.items()) if samples else UNKNOWN
         if tensors == UNKNOWN:
             return cls(stored=stored)
-        return cls(digest=digests.hashed([tensors, scale], ADAPTER_DIGEST_BYTES), stored=stored)
+        return cls(
+            digest=digests.hashed([tensors, scale], ADAPTER_DIGEST_BYTES),
+            stored=stored,
+            rows=digests.rows_digest(samples.items()),
+        )
 
 
 def scale_of(config: Mapping[str, Any]) -> str:
@@ -141,7 +152,7 @@ class Stamper(ABC):
     """Makes and compares the stamps of one rank's model. Use it from one thread.
 
     * draft: the draft model's weights, which are compared if both servers have one.
-    * on_uncompared: gets the parts that could not be compared, for each accepted transfer.
+    * on_uncompared: gets the parts that could not be compared, for each transfer that this refuses.
     """
 
     def __init__(self, given: Mapping[str, Any], loaded: digests.Record) -> None:
@@ -235,11 +246,9 @@ class Stamper(ABC):
         * mark: the value of ``self.mark`` when the prompt's computation began.
         """
         own = self._current(adapter, is_steady=mark in (None, self.mark))
-        data = msgspec.msgpack.encode(own)
-        if len(data) > STAMP_DATA_BYTES:
-            # A long version takes the space of ``corners`` and ``is_updated``.
-            data = msgspec.msgpack.encode(msgspec.structs.astuple(own)[:-2])
-        return Stamp(data, is_required=self._is_checked and not self._is_as_started(own))
+        return Stamp(
+            encode_stamp(own), is_required=self._is_checked and not self._is_as_started(own)
+        )
 
     def problem(self, stamp: bytes | None, adapter: Adapter | str | None = None) -> str | None:
         """Return why decode must not use KV with this stamp now, as a failure cause, or None."""
@@ -249,23 +258,14 @@ class Stamper(ABC):
                 return None
             return f"layout_mismatch: {lacks_stamps('prefill', 'decode')}"
         comparison = compare(stamp, own)
-        if comparison.problem is None and comparison.uncompared:
-            return self._on_uncompared(comparison.uncompared)
+        if comparison.uncompared:
+            self.on_uncompared(comparison.uncompared)
         return comparison.problem
 
-    def is_compared(self, stamp: bytes | None, adapter: Adapter | None = None) -> bool:
-        """Return whether ``problem`` leaves out no part of the weights for this stamp."""
+    def is_compared(self, stamp: bytes | None) -> bool:
+        """Return whether ``problem`` checks the weights for this stamp, and does not skip them."""
         prefill = read_stamp(stamp)
-        own = self._current(adapter)
-        if prefill is None or not (prefill.is_checked and own.is_checked):
-            return False
-        return not compare(stamp, own).uncompared
-
-    def _on_uncompared(self, parts: tuple[str, ...]) -> str | None:
-        """Report parts that could not be compared. A subclass may return a cause to refuse them."""
-        _warn(parts, self._own.parts)
-        self.on_uncompared(parts)
-        return None
+        return prefill is not None and prefill.is_checked and self._is_checked
 
     def _is_as_started(self, own: Description) -> bool:
         """Return whether the weights are still those of the start.
@@ -326,10 +326,12 @@ def _adapter_fields(adapter: Adapter | str | None) -> dict[str, Any]:
     if adapter is None:
         return {}
     if isinstance(adapter, str):  # It is from ``file_weights.adapter_weights``.
-        return {"stored_adapter": adapter}
+        stored, _, rows = adapter.partition(ROWS_MARK)
+        return {"stored_adapter": stored, "adapter_rows": bytes.fromhex(rows)}
     return {
         "stored_adapter": adapter.stored,
         "adapter": adapter.digest,
+        "adapter_rows": adapter.rows,
         "prompt": adapter.prompt[:ADAPTER_DIGEST_BYTES],
     }
 
@@ -355,12 +357,17 @@ class Weights(Stamper):
         loaded.stored = stored_at_start(given, files, load_format, loaded.stored)
         self._has_label = bool(_label(given, load_format))
         self._first_calls = loaded.calls
+        # The parts that the model is known to have. A tied head has no tensor of its own.
+        names = [*(loaded.corners or ()), *(name for name, _ in chain(*loaded.parts().values()))]
+        self._present = set(map(digests.part_of, names)) - {"output head"}
         if self._has_label:
             loaded.samples = {}
             loaded.corners = {}
+            loaded.token_rows = {}
+        self._is_start_seen = bool(loaded.samples)
         self._first_sizes = {name: sample.nbytes for name, sample in loaded.stored.items()}
         super().__init__(given, loaded)
-        self._first_parts = split_parts(self._own.parts)
+        self._first_digests = self._own.parts, self._own.rows
 
     def update(self) -> AbstractContextManager[Update]:
         """Follow one call of the engine.
@@ -374,10 +381,11 @@ class Weights(Stamper):
         previous = self._own
         is_first = loaded.calls == self._first_calls
         samples_by_part = loaded.parts().values()
-        if any(samples_by_part):
-            parts = [digests.digest(samples) for samples in samples_by_part]
-        else:  # The loader has bypassed ``load_weights``.
-            parts = [UNKNOWN] * len(samples_by_part)
+        parts = self._part_digests(samples_by_part)
+        has_known_part = any(part != UNKNOWN for part in parts)
+        rows = b"".join(map(digests.rows_digest, samples_by_part)) if has_known_part else b""
+        joined = b"".join(parts)
+        is_updated = not is_first and (UNKNOWN in parts or (joined, rows) != self._first_digests)
 
         # Parts of a new form cannot be compared with those of a peer that has not been updated. The
         # peer's weights can still be recognized as the ones that were replaced here.
@@ -395,11 +403,24 @@ class Weights(Stamper):
             previous,
             stored=stored,
             is_exact=bool(stored) and has_tensors_of_files,
-            parts=b"" if self._has_label and is_first else b"".join(parts),
+            parts=b"" if self._has_label and is_first else joined,
             replaced=replaced,
             corners=corners.digest(loaded.corners or {}) if is_first else previous.corners,
-            is_updated=not is_first and (UNKNOWN in parts or parts != self._first_parts),
+            is_updated=is_updated,
+            files=checkpoints.digest_with_rows(loaded.stored),
+            rows=rows,
+            token_rows=b"" if is_updated else corners.token_digest(loaded.token_rows),
         )
+
+    def _part_digests(self, by_part: Collection[list[tuple[str, digests.Sample]]]) -> list[bytes]:
+        if not any(by_part):  # The loader has bypassed ``load_weights``.
+            return [UNKNOWN] * len(PARTS)
+        # After such a start, an update may leave out a part, which then is still unknown.
+        unseen = set() if self._is_start_seen else self._present
+        return [
+            UNKNOWN if part in unseen and not samples else digests.digest(samples)
+            for part, samples in zip(PARTS, by_part, strict=True)
+        ]
 
 
 def has_prompt(stamp: bytes | None, adapter: Adapter | None) -> bool:
@@ -412,17 +433,6 @@ def has_prompt(stamp: bytes | None, adapter: Adapter | None) -> bool:
     if prefill is None or adapter is None or not prefill.prompt:
         return False
     return prefill.prompt == adapter.prompt[:ADAPTER_DIGEST_BYTES]
-
-
-@lru_cache(64)
-def _warn(parts: tuple[str, ...], own_digests: bytes) -> None:
-    """Log once for these parts and these weights. ``own_digests`` only keys the cache."""
-    logger.warning(
-        "kvpoll serves without comparing the weights of: %s, because it has not seen them being "
-        "loaded, or their tensors have other names, shapes or dtypes; "
-        "give each set of weights its own weight version, and load adapters from a folder",
-        ", ".join(parts),
-    )
 
 
 __getattr__ = forward(__name__)

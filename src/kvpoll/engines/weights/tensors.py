@@ -15,15 +15,15 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.weights import checkpoints, corners
-from kvpoll.engines.weights.corners import Corners
+from kvpoll.engines.weights import checkpoints, corners, rows
+from kvpoll.engines.weights.corners import Corners, TokenRows
 from kvpoll.engines.weights.digests import (
     NUMBER,
     PARTS,
@@ -34,41 +34,43 @@ from kvpoll.engines.weights.digests import (
     part_of,
 )
 
-PIECE_VALUES: Final = 512
-"""How many values each piece of a tensor's sample has."""
-
 NamedTensor = tuple[str, torch.Tensor, *tuple[object, ...]]
 """What ``load_weights`` iterates over: a name, a tensor, and whatever a loader adds."""
 
 T = TypeVar("T")
 
 
-def sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
+def sample(tensor: torch.Tensor, dtype: torch.dtype, name: str = "") -> Sample:
     """Sample a tensor on any device.
 
-    Floats count as rounded to ``dtype``, in which the engine keeps them.
+    Floats count as rounded to ``dtype``, in which the engine keeps them. The name decides whether
+    all rows are read.
     """
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, _Untouched) or tensor.is_meta:
         # Reading another class can be a collective, or be recorded as a load.
         return UNKNOWN_SAMPLE
     try:
-        return _sample(tensor, dtype)
+        return _sample(tensor, dtype, name)
     except (RuntimeError, TypeError):  # Its bytes cannot be viewed, as with a sparse tensor.
         return UNKNOWN_SAMPLE
 
 
-def _sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
+def _sample(tensor: torch.Tensor, dtype: torch.dtype, name: str) -> Sample:
     size = tensor.numel()
     width = tensor.element_size()
     # One read fetches two samples. The first is placed by values, and so is the same in any dtype.
     # The second is placed by bytes, as release 0.3.0 does it.
     value_pieces = [
-        (first * width, count * width) for first, count in checkpoints.pieces(size, PIECE_VALUES)
+        (first * width, count * width) for first, count in rows.pieces(size, rows.PIECE_VALUES)
     ]
-    data = _read(tensor, value_pieces + checkpoints.pieces(size * width))
+    data = _read(tensor, value_pieces + rows.pieces(size * width, checkpoints.PIECE_BYTES))
     value_bytes = sum(nbytes for _, nbytes in value_pieces)
     values = data[:value_bytes]
     stored = checkpoints.sample(size * width, [bytes(data[value_bytes:])])
+    covered = _covered(tensor, name)
+    if covered is not None:
+        stored = stored._replace(rows=_rows_digest(covered, tensor.dtype))
+    summed = stored.rows
 
     # A float of one byte is quantized, and the engine does not convert it to ``dtype``.
     is_float = tensor.is_floating_point() and width > 1 and size > 0
@@ -80,7 +82,39 @@ def _sample(tensor: torch.Tensor, dtype: torch.dtype) -> Sample:
             return Sample(size=size, form=form, values=b"", stored=stored)
         if dtype != tensor.dtype:
             values = _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
-    return Sample(size=size, form=form, values=hashlib.sha256(values).digest()[:16], stored=stored)
+            summed = b"" if covered is None else _rows_digest(covered, dtype)
+    digest = hashlib.sha256(values).digest()[:16]
+    return Sample(size=size, form=form, values=digest, stored=stored, rows=summed)
+
+
+def _covered(tensor: torch.Tensor, name: str) -> torch.Tensor | None:
+    """Return the values that ``rows.cover`` selects, in one dimension."""
+    cover = rows.cover(name, tensor.shape)
+    if cover is None:
+        return None
+    flat = tensor.detach().ravel()
+    if cover.is_whole:
+        return flat
+    # As bytes, because torch cannot concatenate every quantized dtype.
+    slices = flat.view(torch.uint8).view(cover.slices, -1, tensor.element_size())
+    pieces = [slices[:, first : first + count] for first, count in cover.pieces]
+    return torch.cat(pieces, dim=1).ravel().view(tensor.dtype)
+
+
+def _rows_digest(values: torch.Tensor, dtype: torch.dtype) -> bytes:
+    return rows.digest(
+        _block_sums(chunk.to(dtype)) for chunk in torch.split(values, rows.CHUNK_VALUES)
+    )
+
+
+def _block_sums(values: torch.Tensor) -> bytes:
+    """Compute ``rows.block_sums`` on the tensor's device."""
+    data = values.view(torch.uint8)
+    if data.storage_offset() % 8:  # It could not be viewed as words.
+        data = data.clone()
+    whole = len(data) - len(data) % rows.BLOCK_BYTES
+    sums = data[:whole].view(torch.int64).view(-1, rows.BLOCK_BYTES // 8).sum(dim=1)
+    return torch.cat([sums.view(torch.uint8), data[whole:]]).cpu().numpy().tobytes()
 
 
 def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
@@ -96,9 +130,9 @@ def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
     return bytearray().join([memory[offset : offset + size] for offset, size in pieces])
 
 
-def _contents(sampled: Sample) -> tuple[int, str, bytes]:
+def _contents(sampled: Sample) -> tuple[int, str, bytes, bytes]:
     """Return a sample without ``stored``, which depends on the dtype in the checkpoint."""
-    return sampled.size, sampled.form, sampled.values
+    return sampled.size, sampled.form, sampled.values, sampled.rows
 
 
 class RankGroup(Protocol):
@@ -114,6 +148,7 @@ class _Outline(NamedTuple):
     used: set[str]
     samples_digest: bytes
     corners: Corners
+    token_rows: TokenRows
 
 
 class Loaded(Record):
@@ -123,6 +158,7 @@ class Loaded(Record):
     * samples: the samples by tensor name, the newest last.
     * used: the kinds of tensor (``_kind_of``) that the model has touched.
     * corners: the samples of its parameters after the first load; None until ``sample_parameters``.
+    * token_rows: the sums of the rows of its embeddings and output head, from the same moment.
     """
 
     def __init__(self, dtype: torch.dtype = torch.bfloat16, layers: int = 0) -> None:
@@ -130,6 +166,7 @@ class Loaded(Record):
         self.samples: dict[str, Sample] = {}
         self.used: set[str] = set()
         self.corners: Corners | None = None
+        self.token_rows: TokenRows = {}
         self._kind = functools.cache(self._kind_of)
         self._dtype = dtype
         self._layers = layers
@@ -169,6 +206,7 @@ class Loaded(Record):
         if self.corners is None and isinstance(model, torch.nn.Module):
             with logged("sampling the model's parameters"):
                 self.corners = corners.on_stage(corners.of_model(model), is_last_stage)
+                self.token_rows = corners.on_stage(corners.token_rows(model), is_last_stage)
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
@@ -194,7 +232,7 @@ class Loaded(Record):
                 name, tensor = entry[:2]
                 # Removing the old sample first puts the new one at the end.
                 previous.setdefault(name, self.samples.pop(name, None))
-                self.samples[name] = sample(tensor, self._dtype)
+                self.samples[name] = sample(tensor, self._dtype, name)
                 self.stored[name] = self.samples[name].stored
                 kind = self._kind(name)
                 # A subclass of Tensor cannot be watched, and is assumed to be used.
@@ -282,8 +320,11 @@ class Loaded(Record):
         if group.world_size == 1:
             return
         own_digest = hashed(sorted(self.samples.items()), 16)
-        outlines = of_all_ranks(_Outline(self.used, own_digest, self.corners or {}))
+        outlines = of_all_ranks(
+            _Outline(self.used, own_digest, self.corners or {}, self.token_rows)
+        )
         self.corners = corners.merged(outline.corners for outline in outlines)
+        self.token_rows = corners.merged(outline.token_rows for outline in outlines)
         self.used = self.used.union(*(outline.used for outline in outlines))
         # The samples are many, so the ranks exchange them only if their digests differ.
         if len({outline.samples_digest for outline in outlines}) > 1:
@@ -324,7 +365,7 @@ def _merged(ranks: list[dict[str, Sample]]) -> dict[str, Sample]:
     for samples in ranks:
         for name, sampled in samples.items():
             known = merged.setdefault(name, sampled)
-            if known.values != sampled.values:
+            if (known.values, known.rows) != (sampled.values, sampled.rows):
                 merged[name] = known._replace(values=hashed([known.values, sampled.values], 16))
     return merged
 

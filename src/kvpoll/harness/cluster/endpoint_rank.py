@@ -61,10 +61,7 @@ class EndpointRank:
         is_like_vllm = lengths.prefill_first and attempt is None
         prefill_dp = request.prefill_dp if is_like_vllm else None
         rid = rid_of(request)
-        callbacks = (
-            partial(self.loop.post, self._polled),
-            partial(self.loop.post, self._pages_freed),
-        )
+        on_poll = partial(self.loop.post, self._polled)
 
         transfer: Transfer
         if isinstance(endpoint, ClusterPrefill):
@@ -72,15 +69,14 @@ class EndpointRank:
                 room,
                 attempt,
                 rid,
-                *callbacks,
+                on_poll,
                 computing=lengths.prefill_first,
                 prefill_dp=prefill_dp,
             )
         else:
             bootstrap = endpoint.config.servers[f"P{request.prefill}"]
-            transfer = endpoint.admit(
-                room, bootstrap, attempt, rid, *callbacks, prefill_dp=prefill_dp
-            )
+            transfer = endpoint.admit(room, bootstrap, attempt, rid, on_poll, prefill_dp=prefill_dp)
+        transfer._on_returned = partial(self.loop.post, self._pages_freed, transfer)
         if attempt is None:
             # The rank chooses the attempt number, and the scheduler's trace events must carry it.
             endpoint.wait_for_posted_calls()
@@ -139,7 +135,7 @@ class EndpointRank:
         self.client.pages_freed(Incarnation(*transfer.pending.pair, self.epoch), (), False)
 
     def _forget(self, transfer: Transfer) -> None:
-        if transfer.pending.pair not in self.entries and transfer.pages_free:
+        if transfer.pending.pair not in self.entries and transfer.has_returned_pages:
             self.transfers.pop(transfer.pending.pair, None)
 
     # -- what a scheduler reads
@@ -158,7 +154,9 @@ class EndpointRank:
     @property
     def held(self) -> set[Pair]:
         """The requests whose pages are not free."""
-        return {pair for pair, transfer in self.transfers.items() if not transfer.pages_free}
+        return {
+            pair for pair, transfer in self.transfers.items() if not transfer.has_returned_pages
+        }
 
     @property
     def free(self) -> range:
@@ -196,7 +194,7 @@ class EndpointRank:
 
 def _holds_aux_row(transfer: Transfer) -> bool:
     """A row is freed with the request's pages, or by its release after Success."""
-    if transfer.pages_free:
+    if transfer.has_returned_pages:
         return False
     return not (transfer.is_released and transfer.poll() == KVPoll.Success)
 

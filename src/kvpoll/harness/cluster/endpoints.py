@@ -179,6 +179,8 @@ def open_endpoint(
         epoch=config.epoch,
         secret=secret,
         token=token,
+        # The scheduler or the checker compares the KV with its request.
+        skip_checks=["prompt"],
     )
     try:
         return endpoint_class(settings, config, observer)

@@ -120,6 +120,8 @@ class Checks:
             raise Skipped(
                 f"{route} over {taken}, since the library's own link is unusable: {reason}"
             )
+        if way == "sends":
+            return f"{route} over kvpoll's tcp ({reason})"
         if not protection:
             return f"{route}; decode receives, and can refuse late bytes"
         return f"{route}; {PROTECTIONS[protection]} ({reason})"
@@ -144,7 +146,7 @@ class Checks:
         bare = self._nbytes / statistics.median(bare_s) / 1e9
         own = self._nbytes / statistics.median(own_s) / 1e9
         self.figures |= {"gb_per_s": own, "bare_gb_per_s": bare}
-        baseline = "socket" if way == "tcp" else "library"
+        baseline = "socket" if way in ("tcp", "sends") else "library"
         return f"{own:.3g} GB/s; the bare {baseline} has {bare:.3g} GB/s"
 
     # -- faults

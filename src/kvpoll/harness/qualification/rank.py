@@ -15,6 +15,7 @@ from kvpoll.harness.qualification.bare import BareLibrary, BareSocket
 from kvpoll.harness.qualification.pages import Pages
 from kvpoll.harness.qualification.server import Server
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
+from kvpoll.runtime.bootstrap.allowed import EVERY_ADDRESS
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.runtime.transports.capabilities import FALLBACKS
 from kvpoll.spec.protocol import REFERENCE, load
@@ -121,8 +122,12 @@ class Rank:
             address_for_decode = str(Address(routed_host, port))
 
         settings = options.settings(given, self._pages.pool, own_address, "doctor")
-        secret = settings.secret if has_own_options else setup.secret
-        return replace(settings, token=token, secret=secret), address_for_decode
+        if not has_own_options:
+            # Only the other side of this check names a prefill.
+            settings = replace(settings, secret=setup.secret, allowed_prefills=[EVERY_ADDRESS])
+        # Each room is used once, and every byte is compared.
+        skip_checks = [*settings.skip_checks, "prompt"]
+        return replace(settings, token=token, skip_checks=skip_checks), address_for_decode
 
     def facts(self) -> dict[str, Any]:
         """Return this rank's advertised address, its kind of memory, and its GPU's free bytes."""
@@ -209,7 +214,7 @@ class Rank:
     def reclaim(self, limit_s: float) -> bool:
         """End the request, and overwrite its pages once they are free. Returns whether they are."""
         self._transfer.release()
-        if not self._is_reclaimed and self._transfer.wait_pages_free(limit_s):
+        if not self._is_reclaimed and self._transfer.wait_pages_returned(limit_s):
             self._is_reclaimed = True
             self._pages.clear_marks()
         return self._is_reclaimed
@@ -223,20 +228,20 @@ class Rank:
     def path(self) -> list[str]:
         """Return decode's protection from late writes, the way that the bytes took, and why."""
         host = self._endpoint.host
-        prefill_rank = next(iter(host.lookups.features))
-        protection, reason, _ = host.data_path(*prefill_rank)
+        prefill = next(iter(host.peer_watch.watched.copy()))
+        protection, reason, _ = host.data_path(prefill.name, prefill.epoch)
         paths = list(self._endpoint.health().get("paths", {}).values())
         if not paths:
             return [protection, "tcp", reason]
         way = paths[0]["way"]
-        return [protection, way, paths[0]["reason"] if way in FALLBACKS else reason]
+        return [protection, way, paths[0]["reason"] if way in (*FALLBACKS, "sends") else reason]
 
     def _bare_of(self, way: str) -> BareLibrary | BareSocket:
         """Return the baseline for a way.
 
         A library that kvpoll has stopped using is not called: its read may be emulated, or stale.
         """
-        if way != "tcp":
+        if way not in ("tcp", "sends"):
             return BareLibrary(self._endpoint.host.transport, self._pages.addresses, self._nbytes)
         settings = self._endpoint.settings
         self._socket = self._socket or BareSocket(

@@ -244,7 +244,7 @@ class Engine:
 
     def _clean_up(self, pair: Pair, request: Request) -> None:
         """Free an ended request's pages once no write can touch them, and then forget it."""
-        if not request.transfer.pages_free:
+        if not request.transfer.has_returned_pages:
             return
         if request.pages:
             self.pages.give_back(request.pages)

@@ -10,18 +10,15 @@ from engines.support.asking import alone, is_free
 from engines.support.routers import start_router
 from sglang.srt.managers.io_struct import GenerateReqInput
 from sglang.srt.sampling.sampling_params import SamplingParams
-from support.release_source import unpacked
 from support.waiting import until
 
 from kvpoll.engines.sglang import refusals, samples
-from kvpoll.harness.servers.server import Launch, prompt, running
-from kvpoll.harness.servers.sglang import SGLang, SGLangPair
-from kvpoll.harness.workers.ports import free_port
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.sglang import SGLangPair
 
 COUNT = 6
 GREEDY = {"temperature": 0, "max_new_tokens": COUNT, "ignore_eos": True}
 SHARED_ROOM = 77_000_000_077
-KVPOLL_0_5 = "2c7cb269"
 
 
 @pytest.fixture(scope="module")
@@ -139,32 +136,6 @@ def test_prefills_rejection_ends_every_sample_on_decode(pair, wrong):
         assert generate(pair.prefill, prompt(40), {"n": 3}, **meeting, **wrong).status_code == 400
         assert "bad_request" in answer.result(20).text
     assert is_free(pair.decode, 10)
-
-
-@pytest.mark.parametrize("side", ["prefill", "decode"])
-def test_a_server_that_knows_no_samples_gives_a_prompt_error(pair, tmp_path, side):
-    """It rejects only the first room. The router waits for the whole answer of both servers."""
-    launch = Launch(source=str(unpacked(KVPOLL_0_5, tmp_path) / "src"))
-    newer_side = "decode" if side == "prefill" else "prefill"
-    newer = getattr(pair, newer_side)
-    port = free_port() if side == "prefill" else pair.meeting()["bootstrap_port"]
-    flags = [*pair.backend, "--disaggregation-bootstrap-port", str(port)]
-    with running(SGLang(side, pair.model, tmp_path, flags, {}, launch=launch)) as older:
-        for stream in (True, False):
-            fields = pair.meeting() | {"bootstrap_port": port, "stream": stream}
-            with ThreadPoolExecutor(1) as pool:
-                answer = pool.submit(generate, newer, prompt(40), {"n": 3}, **fields)
-                last_room = samples.room_of(fields["bootstrap_room"], 2)
-                until(lambda room=last_room: has_traced(pair.folder, newer_side, room))
-                refusal = generate(older, prompt(40), {"n": 3}, **fields)
-                assert "n > 1 is not supported" in refusal.text
-                assert f"{side} has ended the request" in answer.result().text
-
-            # A request that follows the rejection gets its cause, but not always its text.
-            fields = pair.meeting() | {"bootstrap_port": port, "stream": stream}
-            assert "n > 1 is not supported" in generate(older, prompt(40), {"n": 3}, **fields).text
-            assert "bad_request" in generate(newer, prompt(40), {"n": 3}, **fields).text
-        assert is_free(newer, 20)
 
 
 def test_an_abort_frees_all_samples(pair):

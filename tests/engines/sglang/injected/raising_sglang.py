@@ -92,6 +92,6 @@ for owner, names in (
 ):
     for each in names.split():
         setattr(owner, each, raising(each, getattr(owner, each)))
-Transfer.pages_free = property(raising("pages_free", Transfer.pages_free.fget))
+Transfer.has_returned_pages = property(raising("pages_free", Transfer.has_returned_pages.fget))
 quarantine.copy = SimpleNamespace(copy=raising("copy", quarantine.copy.copy))
 releases.stage_store = raising_store

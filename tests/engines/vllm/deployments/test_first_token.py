@@ -20,14 +20,13 @@ from engines.support.routers import start_router
 from engines.vllm.injected import fused_sampler, gpu_startup
 from engines.vllm.support.models import eagle, write_adapter
 from engines.vllm.support.sidecar import sidecar
-from support.release_source import unpacked
 from support.waiting import until
 
 from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import releases
 from kvpoll.harness.servers.model import exact, make
 from kvpoll.harness.servers.server import Launch, ServerGroup, prompt, running
-from kvpoll.harness.servers.vllm import EXTRA, VLLM, VLLMPair
+from kvpoll.harness.servers.vllm import VLLM, VLLMPair
 
 EOS = 2
 HAS_V1 = release_of(releases.version()) < (0, 33)
@@ -358,23 +357,3 @@ def test_a_parallel_prefill_that_computes_in_chunks(small, tmp_path, kind):
     flags = [f"--{kind}-parallel-size", "2", "--max-num-batched-tokens", "32"]
     with deployed(small, tmp_path, flags, []) as pair:
         assert_exact(pair, pair.url, FEW)
-
-
-@pytest.mark.parametrize("side", ["prefill", "decode"])
-@pytest.mark.parametrize("commit", ["8c2897ef", "de251cf4"], ids=["0.6.0", "0.7.0"])
-def test_an_older_peer(pair, tmp_path, monkeypatch, commit, side):
-    launch = Launch(source=str(unpacked(commit, tmp_path) / "src"))
-    own = {"bootstrap": "127.0.0.1:0"} if side == "prefill" else {}
-    transfer = pair.transfer_config(side) | {EXTRA: own}
-    with running(VLLM(side, pair.model, tmp_path, transfer, [], launch)) as older:
-        monkeypatch.setattr(pair, side, older)
-        has_metric = side == "prefill" or commit != "8c2897ef"
-        reasons = {"not_offered": len(FEW)} if has_metric else {}
-        with (
-            sidecar(pair.prefill.url, pair.decode.url, "go") as url,
-            counting(pair.decode, {"ok": len(FEW)}),
-            counting(pair.decode, reasons, read=first_tokens),
-        ):
-            for name in FEW:
-                body, _ = CASES[name]
-                assert answer(url, **body) == answer(pair.prefill.url, **body), name

@@ -5,16 +5,14 @@ import asyncio
 import pytest
 from engines.support.asking import alone, metric
 from engines.vllm.support.dropped_keys import drops, without
-from support.release_source import unpacked
 
 from kvpoll.harness.servers.model import make
-from kvpoll.harness.servers.server import Launch, prompt, running
-from kvpoll.harness.servers.vllm import EXTRA, VLLM, VLLMPair
+from kvpoll.harness.servers.server import prompt, running
+from kvpoll.harness.servers.vllm import VLLMPair
 
 COUNT = 4
 FLAGS = ["--enable-prefix-caching"]
 LARGE_BLOCKS = [*FLAGS, "--block-size", "128"]
-COMMITS = {"0.5.0": "2c7cb269", "0.6.0": "8c2897ef"}
 
 HIT = 256
 EXACT, PADDED = 270, 300
@@ -48,23 +46,3 @@ def test_no_dropped_key_costs_a_right_token_or_an_exact_hit(pair):
     for dropped in drops(asyncio.run(pair.first(prompt(40)))):
         hits_of_next_turn(pair, PADDED, dropped)
         assert hits_of_next_turn(pair, EXACT, dropped) == HIT, dropped
-
-
-@pytest.mark.parametrize(
-    ("side", "release", "flags", "hits"),
-    [
-        ("prefill", "0.5.0", LARGE_BLOCKS, {(PADDED, "kv_tokens"): HIT}),
-        ("prefill", "0.6.0", FLAGS, {(PADDED, "kv_window_blocks"): 0, (EXACT, "room"): HIT}),
-        ("decode", "0.6.0", LARGE_BLOCKS, {(PADDED, "room"): 0}),
-    ],
-    ids=["prefill 0.5.0", "prefill 0.6.0", "decode 0.6.0"],
-)
-def test_an_older_peer(pair, tmp_path, monkeypatch, side, release, flags, hits):
-    """hits: by the first prompt's length, and the key that the proxy drops."""
-    launch = Launch(source=str(unpacked(COMMITS[release], tmp_path) / "src"))
-    own = {"bootstrap": "127.0.0.1:0"} if side == "prefill" else {}
-    transfer = pair.transfer_config(side) | {EXTRA: own}
-    with running(VLLM(side, pair.model, tmp_path, transfer, flags, launch)) as older:
-        monkeypatch.setattr(pair, side, older)
-        for (length, key), wanted in hits.items():
-            assert hits_of_next_turn(pair, length, {key}) == wanted

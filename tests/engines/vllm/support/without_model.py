@@ -268,7 +268,7 @@ class Engine:
         self.ended: dict[str, Any] = {}
         self.tokens: dict[str, Tokens] = defaultdict(list)
         if connector == "kvpoll":
-            extra = {"bootstrap": f"127.0.0.1:{free_port()}"}
+            extra = {"bootstrap": f"127.0.0.1:{free_port()}", "model": "tiny"}  # It has no weights.
         else:
             extra = {"num_threads": 0}
         own = {**CONNECTORS[connector], "kv_role": role, EXTRA: extra | options}

@@ -50,7 +50,7 @@ def test_owners_that_do_not_answer_hold_no_bounce_buffer(monkeypatch):
     monkeypatch.setattr(bounce, "BUFFERS_MAX", 1)
     with (
         Stage(transport="shm", layout=LAYOUT, prefill={"pool": pool_on(LAYOUT, 1)[0]}) as stage,
-        DecodeEndpoint(Settings(LAYOUT, name="sick")) as sick,
+        DecodeEndpoint(Settings(LAYOUT, name="sick", skip_checks=["prompt"])) as sick,
         sick.transport._listener._admitting,
     ):
         source, target = stage.prefill.admit(99), sick.admit(99, stage.address)
@@ -74,11 +74,11 @@ def test_pages_of_an_aborted_request_are_free_only_after_the_copy_into_them():
         transport="tcp", layout=LAYOUT, prefill={"pool": ours}, decode={"pool": theirs}
     ) as stage:
         seen = []
-        writer, reader = stage.ready((0, 1), on_pages_free=lambda _: seen.append(target.copy()))
+        writer, reader = stage.ready((0, 1), on_pages_reusable=lambda _: seen.append(target.copy()))
         GPUS[2].running.clear()
         writer.send((0, 1), last=True)
         until(lambda: GPUS[2].copiers, "a copy being queued on decode's device")
-        reader.abort()
+        reader.release()
         threading.Timer(0.5, GPUS[2].running.set).start()
         until(lambda: seen, "the pages being free")
         GPUS[2].synchronize()

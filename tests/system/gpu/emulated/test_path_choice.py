@@ -55,7 +55,6 @@ def stage_of(library):
         ("elsewhere", False, {}, "generations"),
         ("elsewhere", True, {}, "reads"),
         ("elsewhere", True, {"UCX_CUDA_IPC_ENABLE_MNNVL": "n"}, "generations"),
-        ("0.2.0", False, {}, "grants"),
     ],
 )
 def test_nixl_chooses_by_the_path_to_the_peer(
@@ -66,14 +65,12 @@ def test_nixl_chooses_by_the_path_to_the_peer(
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     if prefill != "here":
-        features = () if prefill == "0.2.0" else (paths.OFFERS, paths.MACHINE + prefill)
+        features = (paths.OFFERS, paths.MACHINE + prefill)
         monkeypatch.setattr(paths.TwoPathTransport, "features", features)
     with stage_of(NIXL)[0] as stage:
         stage.served()
-        assert (
-            stage.decode.host.data_path(*next(iter(stage.decode.host.lookups.features))).protection
-            == protection
-        )
+        [peer] = stage.decode.rank.peers.instances()
+        assert stage.decode.host.data_path(peer.name, peer.epoch).protection == protection
     assert link.operations == {"READ" if protection == "reads" else "WRITE"}
 
 
@@ -142,7 +139,14 @@ def test_at_unequal_tp_whole_pages_move_and_not_slices_of_tokens(
                 | ({"name": "D"} if side else {"bootstrap": address})
                 | {"numbers": NUMBERS, "epoch": 1}
             )
-            settings = Settings(pool.layout, pool=pool, sizes=Sizes(tp=sizes[side]), tp=tp, **given)
+            settings = Settings(
+                pool.layout,
+                pool=pool,
+                sizes=Sizes(tp=sizes[side]),
+                tp=tp,
+                skip_checks=["prompt"],
+                **given,
+            )
             endpoint = stack.enter_context((PrefillEndpoint, DecodeEndpoint)[side](settings))
             transfers.append((side, endpoint.admit(1, address) if side else endpoint.admit(1)))
         with model_running():

@@ -206,11 +206,12 @@ def test_a_redirect_is_not_followed() -> None:
         assert mine.health().status == 302
 
 
-def test_a_server_with_a_nonsense_epoch_of_a_rank_is_told() -> None:
+def test_a_server_with_a_nonsense_epoch_of_a_rank_is_told(caplog, monkeypatch) -> None:
+    monkeypatch.setattr("kvpoll.runtime.bootstrap.client._logged_s", {})
     with answering(ok('{"rank_ip": "a", "rank_port": 1, "process_epoch": "4"}')) as address:
         mine = Client(address)
         reply = mine.endpoint(0, 0, 0, 0)
-        assert reply.status == 502 and "process_epoch" in reply.body
+        assert reply.status == 502 and "process_epoch" in caplog.text
 
 
 def test_fields_of_a_newer_server_are_passed_over() -> None:

@@ -100,7 +100,7 @@ def test_the_entries_of_allowed_prefills(entry, allowed, refused):
             prefills.check_server(address)
 
 
-@pytest.mark.parametrize("given", ["10.0.0.1", [], [7], ["*"], ["10.0.0.*"], ["10.0.0.0/33"]])
+@pytest.mark.parametrize("given", ["10.0.0.1", [], [7], ["**"], ["10.0.0.*"], ["10.0.0.0/33"]])
 def test_a_malformed_list_is_refused(given):
     with pytest.raises(BadInput, match=r"allowed_prefills .*; give a "):
         AllowedPrefills(given)

@@ -255,7 +255,9 @@ def test_a_pipeline_stage_may_lack_a_group_that_another_stage_writes(has_window)
             )
             for pp, layout in enumerate([cache(replace(FULL, layers=(0,))), cache(*last)])
         ]
-        decode = stack.enter_context(DecodeEndpoint(Settings(cache(FULL, WINDOW, DRAFT), name="D")))
+        decode = stack.enter_context(
+            DecodeEndpoint(Settings(cache(FULL, WINDOW, DRAFT), name="D", skip_checks=["prompt"]))
+        )
         for stage in stages:
             stage.wait_registered(LIMIT_S)
             randomize(stage.pool)

@@ -32,5 +32,5 @@ def test_a_close_that_overtakes_an_accepted_commit_leaves_its_pages(monkeypatch)
 
         monkeypatch.setattr(target, "_call_rank", close_first)
         target.commit()
-        assert not target.pages_free
+        assert not target.has_returned_pages
         assert target.aux().first_token == 5

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import msgspec
 import numpy as np
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, fill, over
@@ -28,20 +27,13 @@ def test_the_default_row_holds_a_payload(transport: str) -> None:
         over(source, target)
 
 
-def test_older_peers_see_rows_of_the_default_size_and_may_write_only_their_own() -> None:
+def test_default_rows_get_room_for_a_payload_and_a_peer_may_write_only_its_own() -> None:
     wide = LAYOUT.with_payload_room()
-    assert (
-        msgspec.msgpack.decode(wide.to_bytes()[4:])["row_bytes"] == 64
-        and Layout.from_bytes(wide.to_bytes()) == wide
-    )
+    assert Layout.from_bytes(wide.to_bytes()) == wide
+    assert wide.aux_bytes == 8 * (64 + 256)
     allows = Published(wide, [0], 3)
-    for layout in (LAYOUT, wide):
-        rows = [
-            row
-            for row in range(8)
-            if allows(np.array([layout.row_offset(row)]), np.array([layout.row_bytes]))
-        ]
-        assert rows == [3]
+    size = np.array([wide.row_bytes])
+    assert [row for row in range(8) if allows(np.array([wide.row_offset(row)]), size)] == [3]
     assert replace(LAYOUT, row_bytes=96).with_payload_room().row_bytes == 96
 
 

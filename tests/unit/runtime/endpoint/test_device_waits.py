@@ -119,5 +119,5 @@ def test_a_chunk_of_an_aborted_request_does_not_wait_for_its_event():
         source.send([0], last=True, after=event)
         until(lambda: event.waits, "the wait")
         target.release()
-        assert source.wait_pages_free(LIMIT_S / 2)
+        assert source.wait_pages_returned(LIMIT_S / 2)
         event.happened.set()

@@ -67,7 +67,7 @@ def test_decode_waits_for_an_aux_row() -> None:
             assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
             target.publish([page])
         pairs[2][1].abort("not needed any more")
-        assert pairs[2][1].wait_pages_free(LIMIT_S), "what waits for a row holds nothing back"
+        assert pairs[2][1].wait_pages_returned(LIMIT_S), "what waits for a row holds nothing back"
         stage.moving = True
         for page, (source, target) in enumerate(pairs):
             if page == 2:

@@ -35,14 +35,14 @@ def test_a_request_from_admission_to_release(stage: Stage) -> None:
     target = stage.decode.admit(
         70, stage.address, on_poll=lambda end, poll: polls.append(("decode", poll))
     )
-    assert source.pages_free and target.pages_free and not target.is_over
+    assert source.has_returned_pages and target.has_returned_pages and not target.is_over
     assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     assert target.publish([21, 20, 22])
     assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     assert target.aux() is None, "nothing is said before Success"
     fill(stage.prefill, (7, 8, 9), 70)
     assert source.send([7, 8])
-    assert not source.pages_free and source.pages_held() == 2
+    assert not source.has_returned_pages and source.pages_held() == 2
     assert source.send([9], last=True, first_token=1234, prompt_tokens=11, cached_tokens=2)
     assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
     assert same_bytes(stage, (7, 8, 9), (21, 20, 22))
@@ -55,10 +55,10 @@ def test_a_request_from_admission_to_release(stage: Stage) -> None:
         2,
         3,
     )
-    assert source.wait_pages_free(LIMIT_S), "prefill's pages are free with Success"
+    assert source.wait_pages_returned(LIMIT_S), "prefill's pages are free with Success"
     target.commit()
     target.commit()
-    assert not target.pages_free, "decode's are the engine's until it releases them"
+    assert not target.has_returned_pages, "decode's are the engine's until it releases them"
     assert (source.failure, target.failure) == (None, None)
     over(source, target)
     assert [poll for side, poll in polls if side == "prefill"] == [2, 3, 4]
@@ -82,7 +82,7 @@ def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: S
     ):
         with pytest.raises(TransferError, match=says):
             target.publish(pages)
-    assert target.pages_free, "a refused call takes nothing"
+    assert target.has_returned_pages, "a refused call takes nothing"
     target.publish([1, 2])
     with pytest.raises(TransferError, match="published already"):
         target.publish([3])
@@ -117,7 +117,7 @@ def test_decodes_pages_are_one_transfers_at_a_time(stage: Stage) -> None:
     idle, other = stage.admit()
     assert other.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     other.publish([12, 11])
-    assert other.wait(timeout_s=LIMIT_S) == KVPoll.Failed and other.pages_free
+    assert other.wait(timeout_s=LIMIT_S) == KVPoll.Failed and other.has_returned_pages
     assert (other.failure or "").startswith(
         f"page_in_use: page 11 is still held by room {target.pair[0]} attempt 0"
     )
@@ -368,7 +368,7 @@ def test_callbacks_that_raise_harm_nobody(stage: Stage) -> None:
         seen.append(threading.current_thread())
         raise RuntimeError("the engine's own mistake")
 
-    source = stage.prefill.admit(200, on_poll=bad, on_pages_free=bad)
+    source = stage.prefill.admit(200, on_poll=bad, on_pages_reusable=bad)
     target = stage.decode.admit(200, stage.address)
     assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     target.publish([0])
@@ -387,7 +387,7 @@ def test_waiting_in_a_callback_is_refused(stage: Stage) -> None:
     def waits(end: PrefillTransfer, poll: KVPoll) -> None:
         for call in (
             lambda: end.wait(timeout_s=1),
-            lambda: end.wait_pages_free(1),
+            lambda: end.wait_pages_returned(1),
             lambda: stage.prefill.drain(1),
             lambda: stage.prefill.wait_registered(1),
         ):
@@ -601,6 +601,7 @@ def test_another_name_for_the_same_server(stage: Stage) -> None:
             stage.decode.settings.layout,
             transport=MemoryTransport,
             options={"fabric": stage.fabric},
+            skip_checks=["prompt"],
         )
     ) as decode:
         source, target = stage.prefill.admit(500), decode.admit(500, address)
@@ -632,7 +633,7 @@ def test_a_suspected_peer_fails_the_request_and_says_so() -> None:
         with clock.blocking(stage.decode):
             clock.advance_until(lambda: source.poll() == KVPoll.Failed)
             assert source.failure == "decode_lost"
-            assert not source.send([0, 1], last=True) and source.pages_free, (
+            assert not source.send([0, 1], last=True) and source.has_returned_pages, (
                 "a failed transfer takes nothing"
             )
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed

@@ -359,9 +359,13 @@ def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(
         assert aborted == [99] and source.failure == "endpoint_closed"
         clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         clock.advance(0.5)
-        assert stage.fabric.under_way and not source.pages_free and not target.pages_free
+        assert (
+            stage.fabric.under_way
+            and not source.has_returned_pages
+            and not target.has_returned_pages
+        )
         assert not has_ended(stage.prefill.node, stage.prefill.epoch), (
             "decode would take that as proof of an exit"
         )
         stop_writing()
-        clock.advance_until(lambda: target.pages_free)
+        clock.advance_until(lambda: target.has_returned_pages)

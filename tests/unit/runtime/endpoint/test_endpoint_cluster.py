@@ -50,7 +50,9 @@ def prefill_of(stack, address, layout=LAYOUT, **more):
 
 
 def decode_of(stack, layout=LAYOUT, **more):
-    return stack.enter_context(DecodeEndpoint(Settings(layout, transport="tcp", **more)))
+    return stack.enter_context(
+        DecodeEndpoint(Settings(layout, transport="tcp", skip_checks=["prompt"], **more))
+    )
 
 
 def hand_over(prefills, decode, address, room):
@@ -262,7 +264,7 @@ def test_health_is_not_ok_while_every_aux_row_is_quarantined():
         stage.prefill.do(go.wait, LIMIT_S)  # it cannot acknowledge the abort
         later = stage.decode.admit(99, stage.address)
         target.abort()
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and not target.pages_free
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and not target.has_returned_pages
         until(lambda: not stage.decode.health()["ok"], "health reporting it")
         assert stage.decode.health()["used_up"] == ["quarantine"]
         later.publish([5])

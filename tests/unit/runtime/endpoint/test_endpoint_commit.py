@@ -25,5 +25,5 @@ def test_an_abort_that_a_commit_overtakes_frees_no_pages(monkeypatch):
         [commit] = delayed_calls
         stage.decode.do(*commit)
         stage.decode.status()
-        assert not target.pages_free and target.aux() is not None
+        assert not target.has_returned_pages and target.aux() is not None
         over(source, target)

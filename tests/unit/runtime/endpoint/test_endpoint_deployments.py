@@ -26,7 +26,17 @@ class Cluster(ExitStack):
         layout = replace(LAYOUT, layers=(place["pp"],)) if "pp" in place else LAYOUT
         named = {"bootstrap": self.address} if side is PrefillEndpoint else {"name": "D"}
         return self.enter_context(
-            side(Settings(layout, sizes=sizes, epoch=1, transport="tcp", **named, **place))
+            side(
+                Settings(
+                    layout,
+                    sizes=sizes,
+                    epoch=1,
+                    transport="tcp",
+                    skip_checks=["prompt"],
+                    **named,
+                    **place,
+                )
+            )
         )
 
 

@@ -59,7 +59,13 @@ def engines(
         for tp in range(decode_tp):
             layout = replace(WHOLE, tp_rank=tp, tp_size=decode_tp)
             given = Settings(
-                layout, name="D", sizes=Sizes(tp=decode_tp), tp=tp, epoch=1, monitored=True
+                layout,
+                name="D",
+                sizes=Sizes(tp=decode_tp),
+                tp=tp,
+                epoch=1,
+                monitored=True,
+                skip_checks=["prompt"],
             )
             decodes.append(stack.enter_context(DecodeEndpoint(given)))
         for endpoint in prefills:
@@ -111,7 +117,7 @@ def serve(
     )
     for end in (*targets, *sources):
         end.release()
-        assert end.wait_pages_free(LIMIT_S)
+        assert end.wait_pages_returned(LIMIT_S)
     return right
 
 
@@ -202,7 +208,7 @@ def test_ranks_conclude_together_and_give_up_together() -> None:
         assert {end.failure for end in ends if end.rid == "7/0"} == {"no memory on rank 1"}
         for source in (*sources[7], *sources[8]):
             source.release()
-            assert source.wait_pages_free(LIMIT_S)
+            assert source.wait_pages_returned(LIMIT_S)
         assert [endpoint.violations for endpoint in (*prefills, *decodes)] == [[]] * 4
 
 
@@ -218,7 +224,7 @@ def test_requests_find_the_data_parallel_rank_that_runs_them(follows_room: bool)
             WHOLE, bootstrap=server.address, sizes=Sizes(dp=2), epoch=1, follows_room=follows_room
         )
         prefills = [stack.enter_context(PrefillEndpoint(replace(given, dp=dp))) for dp in (0, 1)]
-        decode = stack.enter_context(DecodeEndpoint(Settings(WHOLE)))
+        decode = stack.enter_context(DecodeEndpoint(Settings(WHOLE, skip_checks=["prompt"])))
         for endpoint in prefills:
             endpoint.wait_registered(LIMIT_S)
         for number, room in enumerate((4, 5, 5)):
@@ -270,7 +276,9 @@ def test_stages_of_a_pipeline_send_their_own_layers(
             )
             for pp in (0, 1)
         ]
-        decode = stack.enter_context(DecodeEndpoint(Settings(WHOLE, monitored=True)))
+        decode = stack.enter_context(
+            DecodeEndpoint(Settings(WHOLE, monitored=True, skip_checks=["prompt"]))
+        )
         for endpoint in prefills:
             endpoint.wait_registered(LIMIT_S)
         sources = [endpoint.admit(1) for endpoint in prefills]
@@ -295,7 +303,7 @@ def test_stages_of_a_pipeline_send_their_own_layers(
         assert [int(decode.pool.get(layer, "v", 5).max()) for layer in (0, 1)] == [10, 11]
         for end in (target, *sources):
             end.release()
-            assert end.wait_pages_free(LIMIT_S)
+            assert end.wait_pages_returned(LIMIT_S)
         assert decode.violations == []
 
 
@@ -321,7 +329,9 @@ def test_the_death_of_one_prefill_rank_proves_nothing_of_its_siblings() -> None:
         clock.settle()
         quick = {"drain_timeout_s": 0.2}
         decode = stack.enter_context(
-            DecodeEndpoint(Settings(WHOLE, name="D", numbers=quick, **memory))
+            DecodeEndpoint(
+                Settings(WHOLE, name="D", numbers=quick, skip_checks=["prompt"], **memory)
+            )
         )
         target = decode.admit(1, server.address)
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
@@ -337,10 +347,10 @@ def test_the_death_of_one_prefill_rank_proves_nothing_of_its_siblings() -> None:
         assert target.failure == "prefill_lost"
         target.release()
         clock.advance(1.0)
-        assert not target.pages_free and decode.health()["quarantined_pages"] == 1
+        assert not target.has_returned_pages and decode.health()["quarantined_pages"] == 1
         until(lambda: sources[1].poll() == KVPoll.Failed, "the sibling hearing of it")
         sources[1].endpoint.do(fabric.run)
-        assert target.wait_pages_free(LIMIT_S), "the sibling has acknowledged"
+        assert target.wait_pages_returned(LIMIT_S), "the sibling has acknowledged"
         assert decode.violations == []
 
 
@@ -375,12 +385,11 @@ def test_memory_of_an_engine_in_two_groups_is_sent_in_chunks() -> None:
         zip((*caches.planes, *states.planes), (blocks[:, 0], blocks[:, 1], *halves), strict=True)
     )
     pools = KVPool.adopt(layout, apart), KVPool.adopt(layout, together, within=[region, rest])
+    shared = {"monitored": True, "skip_checks": ["prompt"]}
     with ExitStack() as stack:
         server = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0))
         prefill, decode = (
-            stack.enter_context(
-                kind(Settings(pool.layout, pool=pool, bootstrap=address, monitored=True))
-            )
+            stack.enter_context(kind(Settings(pool.layout, pool=pool, bootstrap=address, **shared)))
             for kind, pool, address in (
                 (PrefillEndpoint, pools[0], server.address),
                 (DecodeEndpoint, pools[1], ""),
@@ -407,7 +416,7 @@ def test_memory_of_an_engine_in_two_groups_is_sent_in_chunks() -> None:
         assert [int(page.max()) for page in together[states.planes[0]]] == [0, 1, 0]
         for end in (source, target):
             end.release()
-            assert end.wait_pages_free(LIMIT_S)
+            assert end.wait_pages_returned(LIMIT_S)
         assert prefill.violations == decode.violations == []
 
 
@@ -438,7 +447,15 @@ def test_memory_that_no_transport_reaches_is_copied_through_the_host(
         server = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0))
         prefill, decode = (
             stack.enter_context(
-                end(Settings(pool.layout, pool=pool, bootstrap=address, transport=transport))
+                end(
+                    Settings(
+                        pool.layout,
+                        pool=pool,
+                        bootstrap=address,
+                        transport=transport,
+                        skip_checks=["prompt"],
+                    )
+                )
             )
             for end, pool, address in (
                 (PrefillEndpoint, pools[0], server.address),
@@ -487,9 +504,9 @@ def test_who_runs_the_processes_says_that_an_engine_has_ended() -> None:
             ), source.failure
             each.do(is_over.wait, LIMIT_S)  # it does nothing any more
         target.abort("the router gives up")
-        assert not target.wait_pages_free(0.3)
+        assert not target.wait_pages_returned(0.3)
         decode.declare_dead(address, prefills[0].epoch)
-        assert target.wait_pages_free(LIMIT_S) and not is_over.is_set()
+        assert target.wait_pages_returned(LIMIT_S) and not is_over.is_set()
         assert serve(other, others, [decode], 8) and not decode.violations
         is_over.set()
 

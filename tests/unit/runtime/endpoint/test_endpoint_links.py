@@ -131,7 +131,7 @@ def test_pages_of_a_request_that_was_given_up_are_free_though_their_event_never_
         source, target = stage.ready()
         source.send([1], after=lambda: False)
         source.abort()
-        assert source.wait_pages_free(30)
+        assert source.wait_pages_returned(30)
         over(source, target)
 
 
@@ -300,6 +300,7 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
                 kind(own._replace(epoch=prefill.epoch), *about),
             )
 
+        assert odd.send(prefill._plane.endpoint, prefill.node, None, wire.HELLO)
         say(wire.Metadata, 1000, wire.pack_pages(range(1_000_000)), 0, b"", b"")
         for room in range(1001, 1050):
             say(wire.Metadata, room, wire.pack_pages([0]), 0, b"", b"")

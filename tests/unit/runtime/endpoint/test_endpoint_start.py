@@ -96,7 +96,7 @@ OTHER_POOL = KVPool.on_host(Layout((0,), pages=1, page_tokens=4, heads=2, head_d
         ({"transport": "tcp", "options": {"host": "192.0.2.1"}}, "tcp: cannot listen on 192.0.2.1"),
         ({"transport": "mooncake", "options": {}}, "mooncake"),
         ({"port": 70_000}, "port 70000 does not exist"),
-        ({"host": "192.0.2.1", "secret": b"x"}, "cannot listen here"),
+        ({"host": "192.0.2.1", "secret": b"x", "allowed_prefills": ["*"]}, "cannot listen here"),
         ({"host": "0.0.0.0"}, "can be reached by others and there is no secret"),
         ({"advertise": "0.0.0.0"}, "no address that peers can connect to"),
         ({"layout": TWO}, "TP rank 1 of 2, the endpoint of TP rank 0 of 1"),
@@ -385,7 +385,7 @@ def test_close_tells_the_peers_and_ends_what_was_under_way() -> None:
         assert source.failure == waiting.failure == "endpoint_closed"
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert target.failure in ("endpoint_closed", "prefill_lost")
-        assert target.wait_pages_free(LIMIT_S)
+        assert target.wait_pages_returned(LIMIT_S)
         assert stage.prefill.admit(61).failure == "endpoint_closed"
         source.release()
         waiting.abort()
@@ -413,15 +413,15 @@ def test_goodbye_frees_what_its_peer_kept_in_quarantine() -> None:
         assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         target.release()
         stage.moving = True
-        assert source.wait_pages_free(LIMIT_S)
+        assert source.wait_pages_returned(LIMIT_S)
         source.release()
         clock.advance(1.0)
-        assert not target.pages_free, "nothing proves to decode that the writer is quiet"
+        assert not target.has_returned_pages, "nothing proves to decode that the writer is quiet"
         assert stage.decode.health()["quarantined_pages"] == 2 and not target.is_over
         assert not stage.decode.drain(0.05), "and it cannot say that it is drained"
         assert stage.prefill.drain(LIMIT_S)
         stage.prefill.close()
-        assert target.wait_pages_free(LIMIT_S), "Goodbye is the proof"
+        assert target.wait_pages_returned(LIMIT_S), "Goodbye is the proof"
         assert stage.decode.health()["quarantined_pages"] == 0
         assert stage.decode.drain(LIMIT_S)
 

@@ -19,7 +19,7 @@ def test_decode_follows_a_bootstrap_server_that_is_missing_then_empty_and_then_r
     port = free_port()
     address = f"127.0.0.1:{port}"
     with (
-        DecodeEndpoint(Settings(LAYOUT, numbers=SOON)) as decode,
+        DecodeEndpoint(Settings(LAYOUT, numbers=SOON, skip_checks=["prompt"])) as decode,
         decode.admit(7, address) as target,
     ):
         until(lambda: "refuses" in target.describe())

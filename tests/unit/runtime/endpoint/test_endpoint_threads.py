@@ -133,7 +133,7 @@ class Request:
         if style == "polls":
             run.switcher.until(lambda: self.is_ready(side, end) or end.poll() in ENDED)
             self.give(side, end)
-            run.switcher.until(lambda: end.poll() in ENDED or end.pages_free)
+            run.switcher.until(lambda: end.poll() in ENDED or end.has_returned_pages)
             assert end.poll() in ENDED, "its pages are free, and it has not ended"
         elif style == "waits":
             pair = end.pair
@@ -167,7 +167,7 @@ class Request:
     def finish(self, side: str, end: Any) -> None:
         assert (end.poll() == KVPoll.Failed) == (end.failure is not None)
         if end.poll() == KVPoll.Success and side == "prefill":
-            assert end.pages_free, "it has succeeded, and its pages are not free"
+            assert end.has_returned_pages, "it has succeeded, and its pages are not free"
         elif end.poll() == KVPoll.Success and not self.aborted_on:
             assert end.aux().first_token == self.room and same_bytes(
                 self.run, self.pages, self.pages
@@ -218,7 +218,7 @@ class Run:
         with (
             pytest.MonkeyPatch.context() as patch,
             PrefillEndpoint(Settings(bootstrap=self.address, **both)) as self.prefill,
-            DecodeEndpoint(Settings(name="D", **both)) as self.decode,
+            DecodeEndpoint(Settings(name="D", skip_checks=["prompt"], **both)) as self.decode,
         ):
             self.take_control(patch)
             server.close()
@@ -419,7 +419,7 @@ def test_it_finds_wanted_pages_that_are_visible_before_the_poll(
 def test_it_finds_pages_that_are_free_before_the_poll_has_ended(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Transfer, "pages_free", property(lambda end: not end.pages_out))
+    monkeypatch.setattr(Transfer, "has_returned_pages", property(lambda end: not end.pages_out))
     assert first_run_with("its pages are free, and it has not ended").problems
 
 

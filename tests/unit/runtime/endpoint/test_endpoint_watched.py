@@ -259,7 +259,7 @@ def test_pages_that_are_let_go_under_a_running_write_are_seen_live(lines: Any) -
         until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
         stage.one_range()
         target.abort("client left")
-        assert target.wait_pages_free(LIMIT_S), "so says the rule"
+        assert target.wait_pages_returned(LIMIT_S), "so says the rule"
         [at_release] = stage.decode.violations
         assert (at_release.evidence.kind, at_release.pair) == ("FreedUnderWrite", target.pair)
         _, heir = stage.admit()
@@ -292,7 +292,7 @@ def test_the_same_story_under_the_reference_rules_is_clean() -> None:
             heir.failure or ""
         )
         stage.moving = True
-        assert target.wait_pages_free(LIMIT_S)
+        assert target.wait_pages_returned(LIMIT_S)
         over(heir, source, target)
         stage.served((3, 4))
         assert stage.decode.violations == stage.prefill.violations == []
@@ -310,7 +310,7 @@ def test_who_refuses_the_bytes_of_a_paused_writer_has_the_pages_back_and_no_alar
         stage.prefill.do(setattr, stage.prefill.rank, "stopped", True)
         until(lambda: stage.prefill.rank.stopped, "prefill being deaf")
         target.abort("client left")
-        assert target.wait_pages_free(LIMIT_S), "and prefill has not said a word"
+        assert target.wait_pages_returned(LIMIT_S), "and prefill has not said a word"
         assert source.poll() == KVPoll.Transferring
         _, heir = stage.admit()
         assert heir.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput

@@ -210,7 +210,7 @@ OPERATIONS = [
 
 @contextmanager
 def loaded(count):
-    with Stage(layout=replace(LAYOUT, pages=20_000, rows=2000)) as stage:
+    with Stage(layout=replace(LAYOUT, pages=20_000, rows=2000), allowed_prefills=["*"]) as stage:
         pair = Loaded(stage, count)
         try:
             yield pair
@@ -277,7 +277,7 @@ def test_a_repair_sends_only_the_outcome_that_is_awaited():
         pair.prefill.rank.peers.restored(pair.decode.node)
         pair.decode.rank.peers.restored(pair.stage.address)
         pair.end(KVPoll.Success, target)
-        assert sent == [wire.Status]
+        assert sent == [wire.StatusWithReceipt]
 
 
 def test_health_and_metrics_do_not_wait_for_the_protocol_thread(monkeypatch):

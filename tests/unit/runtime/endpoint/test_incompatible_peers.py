@@ -2,13 +2,15 @@
 
 import json
 
+import pytest
 from support.endpoint_stage import LIMIT_S, SOON, Stage
 
 import kvpoll
 from kvpoll.cli import main
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.api import endpoint
-from kvpoll.runtime.control.messages import VERSION
+from kvpoll.runtime.control.messages import VERSION, Hello, as_command
+from kvpoll.runtime.hosting import probes
 from kvpoll.runtime.hosting.lookups import rank_info
 
 
@@ -58,10 +60,20 @@ def test_another_wire_version(capsys, monkeypatch):
         )
 
 
+@pytest.mark.parametrize(("release", "is_refused"), [("0.8.0", True), ("0.9.0", False)])
+def test_the_doctor_fails_for_a_prefill_that_decode_would_refuse(
+    capsys, monkeypatch, release, is_refused
+):
+    monkeypatch.setattr(probes, "HELLO", as_command(Hello(release)))
+    with Stage(transport="tcp") as stage:
+        failed, note = doctor(capsys, stage)
+    assert (failed is not None) == note.startswith(f"prefill runs kvpoll {release}") == is_refused
+
+
 def test_both_sides_report_their_own_and_each_others_release():
     with Stage() as stage:
         stage.served()
         prefill, decode = stage.prefill.health(), stage.decode.health()
-        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.9.0"
-        assert prefill["peer_versions"] == {"D": "0.9.0"}
-        assert decode["peer_versions"] == {stage.address: "0.9.0"}
+        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.10.0"
+        assert prefill["peer_versions"] == {"D": "0.10.0"}
+        assert decode["peer_versions"] == {stage.address: "0.10.0"}

@@ -1,7 +1,7 @@
 """The rules under "Page ownership" in docs/embedding.md, for generated orders of calls,
 cancellations and thread switches.
 
-The model is an engine that reuses pages as soon as ``on_pages_free`` allows it. A switch runs the
+The model is an engine that reuses pages as soon as ``on_pages_reusable`` allows it. A switch runs the
 endpoints at a line inside an engine's call, or an engine's call at a line inside an endpoint's
 turn.
 """
@@ -56,7 +56,9 @@ class Leg:
         self.calls: list[tuple[KVPoll, bool]] = []
         self.is_released = self.is_aborted = self.is_committed = self.has_given_all = False
         where = (room, stage.address) if side == "decode" else (room,)
-        self.task = self.serve(stage.ends[side].admit(*where, attempt=0, on_pages_free=self.freed))
+        self.task = self.serve(
+            stage.ends[side].admit(*where, attempt=0, on_pages_reusable=self.freed)
+        )
         self.task.send(None)
         self.write(self.mark if side == "prefill" else 0)
 
@@ -78,7 +80,7 @@ class Leg:
 
     def freed(self, transfer: Transfer) -> None:
         assert transfer is self.transfer
-        self.calls.append((transfer.poll(), transfer.pages_free))
+        self.calls.append((transfer.poll(), transfer.has_returned_pages))
         self.write(FREE)
 
     def give(self) -> None:
@@ -89,7 +91,7 @@ class Leg:
             is_taken = self.transfer.publish(chunk, expect=bytes([self.mark]))
         else:
             is_taken = self.transfer.send(chunk, is_last, payload=bytes([self.mark]) * is_last)
-        assert not (is_taken and was_freed), "it took pages after on_pages_free"
+        assert not (is_taken and was_freed), "it took pages after on_pages_reusable"
         if is_taken:
             self.held, self.has_given_all = self.held + chunk, is_last
 
@@ -131,21 +133,22 @@ class Leg:
         assert poll in ENDED or transfer.pages_held() == len(self.held), (
             "pages came back before the end"
         )
-        assert len(self.calls) <= 1, "on_pages_free was called twice"
+        assert self.is_released or not transfer.pages_reusable, (
+            "the pages are reusable while the engine may allocate"
+        )
+        assert len(self.calls) <= 1, "on_pages_reusable was called twice"
         if self.calls:
-            assert self.calls == [(poll, True)] and poll in ENDED and transfer.pages_free, (
+            assert self.calls == [(poll, True)] and poll in ENDED and transfer.has_returned_pages, (
                 "it was called too early"
             )
-            assert self.held or self.has_given_all or self.is_released, (
-                "it was called while the engine may allocate"
-            )
+            assert self.is_released, "it was called while the engine may allocate"
             assert self.contents() <= {FREE}, "a page was written after it came back"
         if (
             self.side == "decode"
             and poll == KVPoll.Success
             and not (self.is_released or self.is_aborted)
         ):
-            assert not transfer.pages_free and self.contents() <= {self.mark}, (
+            assert not transfer.has_returned_pages and self.contents() <= {self.mark}, (
                 "the pages of a Success are not its KV"
             )
             assert transfer.aux().payload == bytes([self.mark])
@@ -224,7 +227,7 @@ class Engines(RuleBasedStateMachine):
         holders = [
             leg
             for leg in self.legs.values()
-            if leg.side == "decode" and not leg.transfer.pages_free
+            if leg.side == "decode" and not leg.transfer.has_returned_pages
         ]
         if holders == [owner] and owner.held:  # a row is free, so the other request need not wait
             with self.stage.decode.admit(next(self.stage.rooms), self.stage.address) as other:
@@ -238,7 +241,7 @@ class Engines(RuleBasedStateMachine):
     def the_rules_hold(self) -> None:
         for leg in self.legs.values():
             leg.check()
-            self.seen.add((leg.side, leg.transfer.poll().name, leg.transfer.pages_free))
+            self.seen.add((leg.side, leg.transfer.poll().name, leg.transfer.has_returned_pages))
 
     def teardown(self) -> None:
         for leg in self.legs.values():
@@ -246,7 +249,7 @@ class Engines(RuleBasedStateMachine):
         self.stage.settle(moves_bytes=True)
         for leg in self.legs.values():
             leg.check()
-            assert leg.calls, "on_pages_free was never called"
+            assert leg.calls, "on_pages_reusable was never called"
         for own in self.stage.ends.values():
             assert (
                 own.transfers,
@@ -308,9 +311,10 @@ def test_the_search_finds_a_planted_mistake(
         search(100)
 
 
-def calls_at_each_switch(stage: SteppedStage) -> list[object]:
-    """A second chunk races with decode's abort. For a switch at each line: the number of callbacks,
-    or "early".
+def calls_at_each_switch(stage: SteppedStage, releases: bool) -> list[object]:
+    """A second chunk races with decode's abort, and perhaps with a signal handler's release.
+
+    Returns for a switch at each line the number of callbacks, or "early".
     """
     found = []
     for line in range(1000):
@@ -324,9 +328,16 @@ def calls_at_each_switch(stage: SteppedStage) -> list[object]:
             leg.give()
         stage.settle(True)
         target.abort()
-        with switching(line, partial(stage.settle, True)) as switched:
-            source.give()
-        is_early = bool(source.calls) and not source.transfer.pages_free
+
+        def interrupt(source=source):
+            if releases:
+                source.release()
+            stage.settle(True)
+
+        with switching(line, interrupt) as switched:
+            source.call("give")
+        is_early = bool(source.calls) and not source.transfer.has_returned_pages
+        source.release()
         stage.settle(True)
         found.append("early" if is_early else len(source.calls))
         source.leave(), target.leave(), stage.settle(True)
@@ -339,6 +350,9 @@ def test_a_send_that_races_with_an_abort_at_any_line_gets_one_callback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with SteppedStage(layout=LAYOUT) as stage:
-        assert set(calls_at_each_switch(stage)) == {1}
+        assert set(calls_at_each_switch(stage, releases=False)) == {1}
+        assert "early" not in calls_at_each_switch(stage, releases=True)
         monkeypatch.setattr(Transfer, "_is_giving", property(lambda _: False, lambda *_: None))
-        assert "early" in calls_at_each_switch(stage), "the switches do not reach the race"
+        assert "early" in calls_at_each_switch(stage, releases=True), (
+            "the switches do not reach the race"
+        )

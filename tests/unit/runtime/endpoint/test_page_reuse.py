@@ -38,7 +38,7 @@ def test_a_cancelled_prefill_keeps_its_pages_for_the_engine_and_the_device(stage
     source, target = sending(stage, told)
     source.send([10])
     over(target)
-    assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and source.wait_pages_free(LIMIT_S)
+    assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and source.wait_pages_returned(LIMIT_S)
     assert not source.send([11], last=True, after=computed.is_set)
     first, second = (
         (computed.set, source.release) if last == "engine" else (source.release, computed.set)
@@ -103,7 +103,7 @@ def test_a_coroutine_that_cannot_be_awaited_is_refused(stage):
         for give in (source.send, target.publish):
             with pytest.raises(TransferError, match="is not awaited"):
                 give([10], after=after)
-    assert source.pages_free
+    assert source.has_returned_pages
     over(source, target)
     with pytest.raises(TransferError, match="call admit in the event loop"):
         stage.prefill.admit(1, on_poll=asyncio.sleep)
@@ -127,15 +127,15 @@ def test_a_coroutine_callback_runs_in_the_loop_that_admitted(stage):
     assert asyncio.run(main()).rid == "r" and stage.decode.callback_errors == 1
 
 
-@pytest.mark.parametrize("waits", [True, False])
-def test_a_group_frees_the_pages_of_a_failed_request_after_the_device_if_it_is_asked_to(waits):
+@pytest.mark.parametrize(("options", "waits"), [({}, True), ({"waits_for_device": False}, False)])
+def test_a_group_frees_the_pages_of_a_failed_request_after_the_device(options, waits):
     with Stage() as stage:
         (source, target), done = stage.ready(), []
-        group = RankGroup(stage.prefill, lambda own: [own], waits_for_device=waits)
+        group = RankGroup(stage.prefill, lambda own: [own], **options)
         group.add("r", source).send([0], after=lambda: bool(done))
         source.abort("cancelled")
         assert [each.kind for each in group.step()] == ["failed"]
-        until(lambda: source.pages_free, "the end of the transfer")
+        until(lambda: source.has_returned_pages, "the end of the transfer")
         before = [each.kind for each in group.step()]
         done.append(True)
         assert (before, [each.kind for each in group.step()]) == (

@@ -18,8 +18,6 @@ from kvpoll.runtime import (
     Sizes,
 )
 from kvpoll.runtime.bootstrap import client
-from kvpoll.runtime.control import messages
-from kvpoll.runtime.hosting.host import Host
 
 
 def with_weights(version):
@@ -111,13 +109,6 @@ def test_check_accepts_a_prefill_with_a_larger_tp_size(shape):
             prefill.wait_registered(LIMIT_S)
         decode = stack.enter_context(DecodeEndpoint(Settings(whole)))
         assert decode.check(server.address) is None
-
-
-def test_check_awaits_no_comparison_from_an_older_prefill(monkeypatch):
-    monkeypatch.setattr(messages, "FEATURES", (messages.ASKS,))
-    monkeypatch.delattr(Host, "_answer_fit")
-    with Stage() as stage:
-        assert stage.decode.check(stage.address) is None
 
 
 def test_check_refuses_another_wire_version():

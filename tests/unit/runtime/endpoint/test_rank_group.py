@@ -88,7 +88,7 @@ def test_decodes_pages_are_free_when_every_rank_has_released(sides, room, pages)
         decode.step()
         assert len(decode.groups[0]) == 1
         target.release()
-        assert target.wait_pages_free(LIMIT_S)
+        assert target.wait_pages_returned(LIMIT_S)
     decode.reach(room, "free")
     assert decode.kinds[str(room)] == ["ready", "succeeded", "free"] and len(decode.groups[0]) == 0
 
@@ -109,7 +109,7 @@ def test_an_abort_during_the_collective_does_not_split_the_ranks(sides, monkeypa
     monkeypatch.setattr(
         decode,
         "during_collective",
-        lambda: (targets[-1].abort(), targets[-1].wait_pages_free(LIMIT_S)),
+        lambda: (targets[-1].abort(), targets[-1].wait_pages_returned(LIMIT_S)),
     )
     assert {event.aux.first_token for event in decode.reach(5, "succeeded")} == {5}
     for target in targets:
@@ -126,7 +126,7 @@ def test_a_failure_on_one_prefill_rank_ends_the_request_everywhere(sides) -> Non
     for side in sides:
         assert side.reach(6, "failed")[0].cause == "out of memory"
     for side in sides:
-        assert all(event.transfer.pages_free for event in side.reach(6, "free"))
+        assert all(event.transfer.has_returned_pages for event in side.reach(6, "free"))
 
 
 def test_a_request_waits_for_the_last_rank_and_a_refused_one_fails(sides) -> None:

@@ -45,9 +45,9 @@ def test_descriptor_and_layout_are_sent_once(sent):
         assert not any(isinstance(each, wire.Missed) for each in sent)
 
 
-def test_an_older_prefill_gets_them_each_time_and_a_newer_one_keeps_one_copy(sent, monkeypatch):
-    monkeypatch.setattr(wire, "FEATURES", (wire.ASKS, wire.SEES_STALLS))
+def test_prefill_keeps_one_copy_of_a_layout_that_it_gets_each_time(sent):
     with Stage(transport="tcp") as stage:
+        stage.decode.host._codec._sends_digests = False
         stage.served(), stage.served()
         assert are_whole(stage, sent) == [True, True]
         first, second = (

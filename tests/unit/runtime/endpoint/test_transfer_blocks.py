@@ -53,7 +53,9 @@ def test_an_exception_aborts_and_tells_the_peer(stage: SteppedStage) -> None:
 
 def test_cancelled_tasks_leave_no_row_or_page_behind() -> None:
     async def request(stage: Stage, room: int) -> None:
-        async with stage.decode.admit(room, stage.address, on_pages_free=freed.append) as transfer:
+        async with stage.decode.admit(
+            room, stage.address, on_pages_reusable=freed.append
+        ) as transfer:
             await transfer.reached(KVPoll.WaitingForInput)
             transfer.publish([room])
             await transfer.reached()
@@ -84,7 +86,7 @@ def test_dropped_transfers_warn_and_health_names_their_rows(
         stage.settle()
         return stage.decode.health()
 
-    kept = [stage.decode.admit(room, stage.address, on_pages_free=id) for room in (7, 8)]
+    kept = [stage.decode.admit(room, stage.address, on_pages_reusable=id) for room in (7, 8)]
     arrive(stage, kept[0], 0)
     arrive(stage, kept[1], 1)
     del kept[0]
@@ -134,20 +136,20 @@ def test_healthy_use_gives_no_warning_and_no_garbage(warned) -> None:
     assert not warned
 
 
-def test_on_pages_free_comes_once_for_a_refused_transfer_and_after_close() -> None:
+def test_on_pages_reusable_comes_once_for_a_refused_transfer_and_after_close() -> None:
     freed = []
     with Stage() as stage:
-        refused = stage.decode.admit(1, "no address", on_pages_free=freed.append)
+        refused = stage.decode.admit(1, "no address", on_pages_reusable=freed.append)
         stage.decode.status()
         assert not freed
         refused.release(), refused.release(), stage.decode.status()
         assert freed == [refused]
-        _, holding = stage.ready(on_pages_free=freed.append)
-        idle = stage.decode.admit(99, stage.address, on_pages_free=freed.append)
+        _, holding = stage.ready(on_pages_reusable=freed.append)
+        idle = stage.decode.admit(99, stage.address, on_pages_reusable=freed.append)
         # no acknowledgement: the published pages stay held
         stage.prefill.do(stage.prefill.host.loop.stop)
         until(lambda: not stage.prefill.is_running(), "prefill's end")
-    late = stage.decode.admit(100, stage.address, on_pages_free=freed.append)
+    late = stage.decode.admit(100, stage.address, on_pages_reusable=freed.append)
     for transfer in (idle, late, holding) * 2:
         transfer.release()
-    assert freed == [refused, idle, late] and not holding.pages_free
+    assert freed == [refused, idle, late] and not holding.has_returned_pages

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, over
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.statemachine.mapping import Sizes
@@ -17,7 +18,15 @@ def ranks(stack, kind, epochs, **more):
     size = len(epochs)
     layouts = [replace(LAYOUT, heads=4, tp_rank=tp, tp_size=size) for tp in range(size)]
     given = [
-        Settings(each, sizes=Sizes(tp=size), tp=each.tp_rank, epoch=epoch, transport="tcp", **more)
+        Settings(
+            each,
+            sizes=Sizes(tp=size),
+            tp=each.tp_rank,
+            epoch=epoch,
+            transport="tcp",
+            skip_checks=["prompt"],
+            **more,
+        )
         for each, epoch in zip(layouts, epochs, strict=True)
     ]
     return [stack.enter_context(kind(each)) for each in given]
@@ -26,6 +35,14 @@ def ranks(stack, kind, epochs, **more):
 def publish(transfer, poll):
     if poll == KVPoll.WaitingForInput:
         transfer.publish([1])
+
+
+def fail_together(targets):
+    """Wait until one rank has failed, and abort the others with its cause, as ``RankGroup`` does."""
+    until(lambda: any(each.failure for each in targets))
+    cause = next(filter(None, (each.failure for each in targets)))
+    for each in targets:
+        each.abort(cause)
 
 
 TWO = (100, 200)
@@ -54,6 +71,7 @@ def test_decode_ranks_with_unequal_epochs_fail_at_once(epochs, first, attempt, n
         for room in (1, 2):
             source = prefill.admit(room, attempt) if first == "prefill" else None
             targets = [each.admit(room, address, attempt, on_poll=publish) for each in decodes]
+            fail_together(targets)
             assert {each.wait(timeout_s=LIMIT_S) for each in targets} == {KVPoll.Failed}
             source = source or prefill.admit(room, attempt)
             clock.advance_until(lambda source=source: source.poll() == KVPoll.Failed)
@@ -97,6 +115,8 @@ def test_the_same_room_is_served_once_decode_has_restarted_with_one_epoch():
                 )
                 decodes = ranks(running, DecodeEndpoint, epochs, name="d")
                 targets = [each.admit(1, address, on_poll=publish) for each in decodes]
+                if wanted == KVPoll.Failed:
+                    fail_together(targets)
                 assert {each.wait(timeout_s=LIMIT_S) for each in (source, *targets)} == {wanted}, (
                     source.failure
                 )

@@ -2,6 +2,8 @@
 
 import re
 import socket
+import socketserver
+import threading
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -13,6 +15,7 @@ from support.manual_clock import ManualClock
 from support.waiting import until
 
 from kvpoll.runtime import BadInput, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime.api.settings import check
 from kvpoll.runtime.bootstrap import client
 from kvpoll.runtime.bootstrap.rows import query_token
 from kvpoll.runtime.hosting import first_contact, lookups
@@ -308,3 +311,57 @@ def test_a_rank_that_is_not_allowed_is_not_contacted():
         assert cause.startswith("route_mismatch: it lists a rank on localhost")
         assert stage.decode.health()["peer_versions"] == {}
         stage.served()
+
+
+# -- defaults
+
+
+def test_a_decode_on_loopback_contacts_only_this_host():
+    with Stage() as stage:
+        cause = failure(stage.decode, "192.0.2.1:8998")
+        assert cause.startswith("bad_address: 192.0.2.1:8998 is not in allowed_prefills")
+        for room, host in enumerate(["127.0.0.1", "localhost", "0.0.0.0"], 1):
+            with stage.decode.admit(room, f"{host}:{stage.server.port}") as transfer:
+                ready = transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+                assert ready is KVPoll.WaitingForInput, transfer.failure
+
+
+def test_a_decode_beyond_loopback_needs_its_list_of_prefills():
+    settings = Settings(LAYOUT, host="192.0.2.2", secret=b"of the cluster")
+    with pytest.raises(BadInput, match="set allowed_prefills to the network of your prefill"):
+        check(settings, "decode")
+    check(replace(settings, allowed_prefills=["192.0.2.0/24"]), "decode")
+    check(replace(settings, bootstrap="192.0.2.2:8998"), "prefill")
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        b"HTTP/1.1 403 Forbidden\r\nContent-Length: 7\r\n\r\nprivate",
+        b'HTTP/1.1 500 Error\r\nContent-Length: 20\r\n\r\n{"error": "private"}',
+        b"private banner\r\n\r\n",
+    ],
+)
+def test_the_answer_of_another_service_is_logged_and_not_in_the_failure(
+    answer, caplog, monkeypatch
+):
+    class Service(socketserver.BaseRequestHandler):
+        def handle(self):
+            self.request.recv(4096)
+            self.request.sendall(answer)
+
+    monkeypatch.setattr(client, "_logged_s", {})
+    with (
+        socketserver.TCPServer(("127.0.0.1", 0), Service) as service,
+        DecodeEndpoint(Settings(LAYOUT)) as decode,
+    ):
+        threading.Thread(target=service.serve_forever, args=(0.01,)).start()
+        try:
+            with decode.admit(9, f"127.0.0.1:{service.server_address[1]}") as transfer:
+                # A timeout's cause ends with this same text.
+                until(lambda: "has answered" in transfer.describe(), "the answer")
+                shown = transfer.describe()
+        finally:
+            service.shutdown()
+    assert "private" not in shown
+    assert "private" in caplog.text

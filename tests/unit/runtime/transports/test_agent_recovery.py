@@ -43,12 +43,12 @@ def test_prefill_gets_its_pages_back_and_never_claims_that_the_write_has_ended(l
         source, target = written(stage, library, "ERR")
         assert source.wait(timeout_s=LIMIT_S) == target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         source.release(), target.release()
-        assert source.wait_pages_free(LIMIT_S) and first not in library.agents
+        assert source.wait_pages_returned(LIMIT_S) and first not in library.agents
         library.outcome = "DONE"
         stage.served((2, 3))
         stage.prefill.drain(LIMIT_S)
         stage.prefill.close()
-        assert not target.wait_pages_free(0.5), (
+        assert not target.wait_pages_returned(0.5), (
             "neither an acknowledgement nor a Goodbye may free them"
         )
 
@@ -65,9 +65,11 @@ def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
         assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         broken.release()
         until(lambda: transport.agent.name != first, "a new agent")
-        assert not broken.wait_pages_free(0.3) and first in library.agents
+        assert not broken.wait_pages_returned(0.3) and first in library.agents
         library.outcome = "DONE"
-        assert slow.wait(timeout_s=LIMIT_S) == KVPoll.Success and broken.wait_pages_free(LIMIT_S)
+        assert slow.wait(timeout_s=LIMIT_S) == KVPoll.Success and broken.wait_pages_returned(
+            LIMIT_S
+        )
 
 
 def test_a_stuck_write_that_has_failed_keeps_no_other_pages(library):
@@ -82,7 +84,7 @@ def test_a_stuck_write_that_has_failed_keeps_no_other_pages(library):
         assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         library.outcome = "PROC"
         broken.release(), stuck.release()
-        assert broken.wait_pages_free(5) and stuck.wait_pages_free(5)
+        assert broken.wait_pages_returned(5) and stuck.wait_pages_returned(5)
 
 
 def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch):
@@ -95,7 +97,7 @@ def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch)
             and "has not answered for 0.2 s" in source.failure
         )
         source.release()
-        assert source.wait_pages_free(LIMIT_S) and first not in library.agents
+        assert source.wait_pages_returned(LIMIT_S) and first not in library.agents
 
 
 def test_the_end_of_one_write_polls_no_other(library, monkeypatch):
@@ -106,7 +108,7 @@ def test_the_end_of_one_write_polls_no_other(library, monkeypatch):
         poll = writes.poll
         monkeypatch.setattr(writes, "poll", lambda handle: polled.add(handle) or poll(handle))
         sources[-1].abort(), sources[-1].release()
-        assert sources[-1].wait_pages_free(LIMIT_S) and polled == {5}
+        assert sources[-1].wait_pages_returned(LIMIT_S) and polled == {5}
         library.outcome = "DONE"
 
 
@@ -132,13 +134,13 @@ def test_no_agent_is_accepted_while_the_link_is_down_and_both_sides_replace_thei
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         source.release(), target.release()
         until(lambda: caplog.text.count("no link of mlx5_0 is up") >= 4, "attempts of both sides")
-        assert set(library.agents) == first and not target.pages_free
+        assert set(library.agents) == first and not target.has_returned_pages
         assert [each.health()["obstacles"] for each in (stage.prefill, stage.decode)] == [
             ["no link of mlx5_0 is up"]
         ] * 2
         library.outcome = "DONE"
         link.write_text("4: ACTIVE\n")
-        assert target.wait_pages_free(LIMIT_S) and source.wait_pages_free(LIMIT_S)
+        assert target.wait_pages_returned(LIMIT_S) and source.wait_pages_returned(LIMIT_S)
         stage.served()
 
 

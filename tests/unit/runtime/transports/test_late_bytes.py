@@ -42,7 +42,9 @@ def test_a_proxy_that_ends_prefill_s_connection_delivers_nothing_into_freed_page
         source, target = stage.ready(PAGES)
         fill(stage.prefill, PAGES, 1)
         source.send(PAGES, last=True)
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.wait_pages_free(LIMIT_S)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.wait_pages_returned(
+            LIMIT_S
+        )
         for page in PAGES:  # they belong to another request now
             for plane in LAYOUT.planes:
                 stage.decode.pool.put(*plane, page, np.full(LAYOUT.page_bytes, 0x11, np.uint8))

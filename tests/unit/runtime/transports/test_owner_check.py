@@ -61,7 +61,7 @@ def test_an_abort_frees_the_pages_of_a_write_that_waits(monkeypatch, questions, 
         until(lambda: questions.count, "the question")
         source.abort()
         source.release()
-        assert source.wait_pages_free(LIMIT_S)
+        assert source.wait_pages_returned(LIMIT_S)
 
 
 @BACKENDS

@@ -2,7 +2,6 @@
 
 import threading
 
-import msgspec
 import pytest
 from support.endpoint_stage import LIMIT_S, Stage, fill, over
 from support.nixl_double import OPTIONS, Agent, Library
@@ -11,7 +10,6 @@ from support.waiting import until
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.pools.pool import zeros
 from kvpoll.runtime.transports.gpu import bounce
-from kvpoll.runtime.transports.nixl import agent as nixl_agent
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.reading import checking_peer, samples
 from kvpoll.statemachine.decode import path_checks
@@ -121,28 +119,6 @@ def test_ranges_too_short_for_the_nic_are_sent(library):
     with reading() as stage:
         stage.decode.transport.read_bytes_min = 1 << 30
         assert way_of_a_request(stage) == "tcp" and not library.operations
-
-
-def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails(
-    library, monkeypatch
-):
-    reach = nixl.NixlTransport._make_peer
-    monkeypatch.setattr(nixl_agent, "process_id", lambda pid: "")
-    monkeypatch.setattr(
-        nixl.NixlTransport,
-        "_make_peer",
-        lambda self, body: reach(self, msgspec.structs.replace(body, proves=False)),
-    )
-    monkeypatch.setattr(checking_peer, "peek", None)
-    with reading() as stage:
-        assert way_of_a_request(stage) == "reads"
-    with reading() as stage:
-        stage.decode.transport.leak = "it could not be unmapped"
-        assert way_of_a_request(stage) == "tcp"
-    monkeypatch.setattr(Agent, "transfer", lambda *given: "ERR")
-    with reading() as stage:
-        assert [way_of_a_request(stage) for _ in range(2)] == ["tcp"] * 2
-        assert [type(each).__name__ for each in stage.prefill.transport.peers] == ["SendingPeer"]
 
 
 @pytest.mark.parametrize(

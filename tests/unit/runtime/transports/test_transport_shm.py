@@ -23,6 +23,7 @@ from kvpoll.runtime.system.linux import MFD_ALLOW_SEALING, memfd_create
 from kvpoll.runtime.transports.interface import Copies, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.shm import ShmTransport, allocate, as_array, as_tensor, wire
 from kvpoll.runtime.transports.shm.memory import Mapping, is_sealed
+from kvpoll.runtime.transports.shm.owner import Listener
 from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -319,3 +320,30 @@ def test_callers_that_never_greet_leave_room_for_a_writer(owner: Owner) -> None:
         made = writer()
         idle.callback(made.close)
         assert write(made, owner, one(0, 64)).state == "done"
+
+
+@pytest.mark.parametrize("sends_bye", [True, False])
+def test_a_writer_that_closes_with_the_answer_unread_has_exited_only_without_its_bye(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch, sends_bye: bool
+) -> None:
+    """Linux then reports a reset before the messages that are still queued."""
+    has_answered, closed = threading.Event(), threading.Event()
+    admit = Listener._admit
+
+    def admit_and_pause(*arguments):
+        admit(*arguments)
+        has_answered.set()
+        closed.wait(LIMIT_S)
+
+    monkeypatch.setattr(Listener, "_admit", admit_and_pause)
+    with owner.knock(owner.hello()) as raw:
+        assert has_answered.wait(LIMIT_S)
+        if sends_bye:
+            raw.send(wire.BYE)
+    closed.set()
+    # The end of a later writer shows that the owner has read all of this one.
+    for epoch in (2, 3):
+        with owner.knock(owner.hello(epoch)) as later:
+            later.recv(64)
+        until(lambda epoch=epoch: ("prefill0", epoch) in owner.deaths, "a later writer's end")
+    assert (("prefill0", 1) in owner.deaths) != sends_bye

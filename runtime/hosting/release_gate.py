@@ -1,0 +1,71 @@
+"""Lets ``Metadata`` pass only between releases that work together (``releases.py``)."""
+
+from __future__ import annotations
+
+from kvpoll.runtime.control import messages as wire
+from kvpoll.runtime.hosting.first_contact import FirstContacts
+from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases
+from kvpoll.statemachine.prefill.sender import Sender
+from kvpoll.statemachine.ranks.host import PeerInstance
+from kvpoll.statemachine.ranks.messages import Metadata
+from kvpoll.statemachine.ranks.rank import Rank
+
+
+class ReleaseGate:
+    """Checks the Metadata that decode sends, or that prefill receives, in the loop's thread.
+
+    unanswered: where decode's first Metadata waits until prefill's release is known.
+    """
+
+    def __init__(self, rank: Rank, loop: Loop, unanswered: FirstContacts) -> None:
+        self._rank = rank
+        self._loop = loop
+        self._unanswered = unanswered
+        side = "decode" if isinstance(rank, Sender) else "prefill"
+        self.releases = Releases(loop, side, self._learned)
+
+    def may_send(self, peer: PeerInstance, message: Metadata) -> bool:
+        """Return whether prefill may get these pages. If it is too old, the request fails."""
+        release = self._release_or_ask(peer)
+        if release is None:
+            return False
+        reason = self.releases.refusal(release)
+        if reason is not None:
+            # The rank is in the middle of a step.
+            self._loop.soon(self._rank.fail, message.destination.incarnation, WRONG_VERSION, reason)
+        return reason is None
+
+    def may_take(self, peer: PeerInstance, message: wire.Metadata) -> bool:
+        """Return whether prefill may use these pages. If decode is too old, it gets a failure.
+
+        Decode answers that with an abort, which fails prefill's request with the same cause.
+        """
+        rank = self._rank
+        assert isinstance(rank, Sender)
+        # The Hello went to the same predecessor, and the rank only answers that it is gone.
+        if message.incarnation.epoch != rank.epoch:
+            return True
+        release = self._release_or_ask(peer)
+        if release is None:
+            return False
+        reason = self.releases.refusal(release)
+        if reason is not None:
+            theirs = message.owner._replace(epoch=peer.epoch)
+            rank.decodes.fail(peer.name, theirs, f"{WRONG_VERSION}: {reason}")
+        return reason is None
+
+    def _release_or_ask(self, peer: PeerInstance) -> str | None:
+        release = self.releases.of(peer)
+        if release is None and not peer.is_replaced:
+            self.releases.ask(peer)
+        return release
+
+    def _learned(self, peer: PeerInstance) -> None:
+        """Send the Metadata that has waited, or have decode repeat what was dropped."""
+        if peer in self._unanswered:
+            self._unanswered.answered(peer)
+        elif isinstance(self._rank, Sender):
+            self._loop.plane.send(peer.address, peer.own_name, peer.epoch, wire.Missed(1))
+        else:
+            self._rank.restored(peer.name)

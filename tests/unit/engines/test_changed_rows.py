@@ -1,0 +1,255 @@
+"""A change of a few token rows, or of one expert, is noticed however the weights are compared."""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+from support import processes
+from support.release_source import unpacked
+from unit.engines.test_weight_updates import (
+    NEW,
+    OLD,
+    Model,
+    Tensors,
+    adapter,
+    load,
+    network,
+    problem,
+    save,
+    start,
+)
+
+from kvpoll.engines import identity
+from kvpoll.engines.weights import corners, rows
+from kvpoll.engines.weights.comparison import LABEL_THEM, NAME_THEM
+from kvpoll.engines.weights.stamps import Adapter, Weights
+from kvpoll.engines.weights.tensors import Loaded, sample
+from kvpoll.runtime import Layout
+from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES
+from kvpoll.runtime.pools.matching import mismatch
+
+SHAPES = {
+    "model.embed_tokens.weight": (1001, 68),
+    "lm_head.weight": (1001, 68),
+    "model.layers.0.mlp.experts.gate_up_proj": (16, 64, 64),
+    "model.layers.0.mlp.experts.down_proj_bias": (16, 1024),
+    "model.layers.0.mlp.gate.weight": (16, 1024),
+}
+DRAW = torch.Generator().manual_seed(3)
+BASE = OLD | {name: torch.rand(shape, generator=DRAW).bfloat16() for name, shape in SHAPES.items()}
+
+
+def tuned(name: str) -> Tensors:
+    """The base model with one row changed, which lies between the pieces of the tensor's sample."""
+    changed = BASE[name].clone()
+    changed[len(changed) // 6] += 1
+    return BASE | {name: changed}
+
+
+@pytest.mark.parametrize(
+    ("name", "part"),
+    zip(SHAPES, ("embeddings", "output head", "experts", "experts", "other layers"), strict=True),
+)
+def test_one_changed_row_is_noticed_at_the_start_and_in_an_update(name: str, part: str) -> None:
+    assert f"they differ in: {part};" in problem(start(tuned(name)), start(BASE))
+    prefill = start(BASE)
+    mark = prefill.mark
+    load(prefill, {name: tuned(name)[name]})
+    assert f"they differ in: {part};" in problem(prefill, start(BASE))
+    replica = start({f"policy.{key}": each.float() for key, each in tuned(name).items()})
+    assert problem(prefill, replica) == ""
+    assert "updated them during this request" in problem(prefill, replica, mark)
+
+
+@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize("file", ["model.safetensors", "pytorch_model.bin"])
+def test_one_changed_row_is_noticed_in_the_files(name: str, file: str, tmp_path: Path) -> None:
+    base, copy = save(tmp_path / "base", BASE), save(tmp_path / "copy", BASE)
+    other = save(tmp_path / "tuned", tuned(name))
+    for folder in (base, copy, other):
+        Path(folder, "model.safetensors").rename(Path(folder, file))
+    for prefill in (start({}, path=base), start(BASE, path=base)):
+        assert problem(prefill, start({}, path=copy)) == ""
+        assert LABEL_THEM in problem(prefill, start({}, path=other))
+    embedded = [identity.Weights({}, each) for each in (base, copy, other)]
+    assert problem(embedded[0], embedded[1]) == ""
+    assert "load the same weights" in problem(embedded[0], embedded[2])
+
+
+def test_an_update_from_tensors_matches_the_files_that_have_them(tmp_path: Path) -> None:
+    found = tuned("lm_head.weight")
+    prefill = identity.Weights({}, save(tmp_path / "base", BASE))
+    with prefill.update(model := Model()):
+        model.load_weights(found.items())
+    assert problem(prefill, identity.Weights({}, save(tmp_path / "tuned", found))) == ""
+    assert problem(prefill, identity.Weights({}, str(tmp_path / "base")))
+
+
+def test_the_sum_depends_on_the_order_of_rows_and_not_on_their_place_in_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def summed(tensor: torch.Tensor) -> bytes:
+        return sample(tensor, torch.bfloat16, "embed.weight").rows
+
+    table = BASE["lm_head.weight"]
+    known = summed(table)
+    unaligned = torch.cat([table.new_zeros(1), table.ravel()])[1:].view(table.shape)
+    assert known == summed(unaligned) == summed(table.T.contiguous().T) != summed(table.flip(0))
+    assert summed(table[:1, :3]) != summed(table[:1, 1:4]), "they are shorter than a block"
+    monkeypatch.setattr(rows, "CHUNK_VALUES", 1024)
+    assert summed(table) == summed(table.float()) == known
+
+
+@pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.uint8, torch.int32])
+def test_a_quantized_stack_is_sampled_too(dtype: torch.dtype) -> None:
+    name = "model.layers.0.mlp.experts.gate_up_proj"
+    one, other = (sample(each[name].to(dtype), torch.bfloat16) for each in (BASE, tuned(name)))
+    assert one.values == other.values != b"" and one.rows != other.rows
+
+
+def unseen(table: torch.Tensor, tp: int) -> Weights:
+    """A server whose loader has bypassed ``load_weights``. Its ranks pad their embeddings."""
+    ranks = []
+    for rank, share in enumerate(table.chunk(tp)):
+        model = network(tp)
+        first = rank * len(table.chunk(tp)[0])
+        model.embed.weight = torch.nn.Parameter(torch.cat([share, share[:7] + tp]))
+        model.embed.shard_indices = SimpleNamespace(
+            org_vocab_start_index=first, org_vocab_end_index=first + len(share)
+        )
+        ranks.append(Loaded())
+        ranks[-1].sample_parameters(model, True)
+    ranks[0].token_rows = corners.merged(each.token_rows for each in ranks)
+    return Weights({}, ranks[0])
+
+
+def test_one_changed_token_is_noticed_in_the_parameters_at_any_tp_size() -> None:
+    name = "model.embed_tokens.weight"
+    assert problem(unseen(BASE[name], 1), unseen(BASE[name], 2)) == ""
+    assert "differ in: embeddings;" in problem(unseen(BASE[name], 1), unseen(tuned(name)[name], 2))
+
+
+def test_a_partial_update_says_nothing_about_the_unseen_parts_that_it_leaves_out() -> None:
+    for sides in (
+        [start({}, left=network(changed=each)) for each in ("", "v")],
+        [start(found, {"model": label}) for found, label in ((BASE, "a"), (BASE, "b"))],
+    ):
+        found = problem(*(load(each, NEW) for each in sides))
+        assert "cannot compare: embeddings" in found and NAME_THEM in found
+
+
+def test_one_changed_row_of_an_adapter_is_noticed() -> None:
+    name, weights = "lm_head.weight", start(OLD)
+    one, other = ({"layers.0.lora_B.weight": each[name]} for each in (BASE, tuned(name)))
+    for describe in (
+        lambda each: adapter(each, 8),
+        lambda each: identity.adapter_weights("", each),
+    ):
+        stamp = weights.stamp(adapter=describe(one)).data
+        assert weights.problem(stamp, describe(one)) is None
+        assert "adapter differs" in str(weights.problem(stamp, describe(other)))
+
+
+@pytest.mark.parametrize("label", ["", "a"])
+@pytest.mark.parametrize("version", ["", "v" * 20, "v" * 500])
+def test_a_crowded_stamp_fits_and_still_shows_a_changed_row(label: str, version: str) -> None:
+    def server(found: Tensors) -> Weights:
+        weights = start(found, {"model": label}, left=network())
+        weights.draft = start(NEW)
+        weights.named(version)
+        return weights
+
+    whole = adapter(NEW, 8)._replace(prompt=bytes(32))
+    for lora in (whole, Adapter(stored=whole.stored, prompt=whole.prompt)):
+        stamp = server(BASE).stamp(adapter=lora).data
+        assert len(stamp) <= STAMP_DATA_BYTES and server(BASE).problem(stamp, lora) is None
+        assert label or "output head" in str(server(tuned("lm_head.weight")).problem(stamp, lora))
+
+
+# -- a rolling upgrade
+
+SERVER = """
+import pickle, sys, torch
+from kvpoll.engines import identity
+from kvpoll.engines.weights.stamps import Adapter, Weights
+from kvpoll.engines.weights.tensors import Loaded, sample
+
+class Model:
+    def load_weights(self, weights):
+        for _, tensor in weights:
+            tensor.max()
+
+def servers(tensors, path, update):
+    def started(found, given={}):
+        loaded = Loaded.of(model := Model(), torch.bfloat16, 300)
+        model.load_weights(found.items())
+        return Weights(given, loaded, (path, None, None)), model
+
+    updated, model = started(update)
+    with updated.update():
+        model.load_weights(tensors.items())
+    crowded, _ = started(tensors)
+    crowded.draft, _ = started(update)
+    crowded.named("v" * 99)
+    lora = Adapter.of({"lora_A": sample(update["layers.0.mlp"], torch.bfloat16)}, {})
+    return {
+        "loaded": (started(tensors)[0], None),
+        "unseen": (started({})[0], None),
+        "labelled": (started(tensors, {"model": path[-4:]})[0], None),
+        "updated": (updated, None),
+        "crowded": (crowded, lora._replace(prompt=bytes(32))),
+        "embedded": (identity.Weights({}, path), identity.adapter_weights(path)),
+    }
+
+def stamps(own):
+    return {name: each.stamp(None, lora).data for name, (each, lora) in own.items()}
+
+def problems(own, theirs):
+    return {name: each.problem(theirs[name], lora) for name, (each, lora) in own.items()}
+
+if __name__ == "__main__":
+    arguments, config, equal, different = pickle.load(open(sys.argv[1], "rb"))
+    own = servers(*arguments)
+    traits = tuple(identity.identify({}, config, 4096, arguments[1]))
+    found = identity.__file__, stamps(own), problems(own, equal), problems(own, different), traits
+    pickle.dump(found, open(sys.argv[1], "wb"))
+"""
+"""Runs on either release. As a program, it is the older peer."""
+
+
+def test_a_peer_of_0_9_0_is_served_in_either_role_unless_it_differs(tmp_path: Path) -> None:
+    def layout(described: Any) -> Layout:
+        return Layout((0,), 4, 16, 1, 8, weights=described[0], traits=described[1])
+
+    unpacked("508f5cee", tmp_path)
+    today: dict[str, Any] = {"__name__": "today"}
+    exec(SERVER, today)
+    arguments = BASE, save(tmp_path / "base", BASE), BASE | NEW
+    equal = today["servers"](*arguments)
+    different = today["servers"](BASE | NEW, save(tmp_path / "next", BASE | NEW), BASE | NEW)
+    config = {"rope_theta": 1e4, "rms_norm_eps": 1e-5, "norm_topk_prob": True}
+    exchange = tmp_path / "exchange"
+    exchange.write_bytes(
+        pickle.dumps((arguments, config, *map(today["stamps"], (equal, different))))
+    )
+    processes.run(
+        [sys.executable, "-P", "-c", SERVER, exchange],
+        variables={"PYTHONPATH": str(tmp_path / "src")},
+    )
+    source, stamps, served, refused, described = pickle.loads(exchange.read_bytes())
+
+    assert Path(source).resolve().is_relative_to(tmp_path.resolve())
+    assert served == today["problems"](equal, stamps) == dict.fromkeys(equal)
+    assert all(today["problems"](different, stamps).values())
+    # The older decode serves weights that it has not seen.
+    assert [name for name, found in refused.items() if not found] == ["unseen"]
+    older = layout(described)
+    for changed, is_served in (({}, True), ({"rms_norm_eps": 1e-6}, False)):
+        own = layout(identity.identify({}, config | changed, 4096, arguments[1]))
+        assert (mismatch(older, own) is None) == (mismatch(own, older) is None) == is_served
