@@ -63,7 +63,7 @@ def apply_effects(process: Process, effects: tuple[tuple[Any, ...], ...]) -> Non
 def deliver(process: Process, to: str, message: tuple[str, Any], begins_turn: bool) -> None:
     """Deliver a message from another rank, the gap that a lost one leaves, or a link's recovery.
 
-    The content of a ``GAP`` is its sender, and that of ``LINK_RESTORED`` the sender's engine.
+    The content of a ``GAP`` or of ``LINK_RESTORED`` is its sender.
 
     begins_turn: also run the scheduler's turn that consumes the message.
     """
@@ -96,9 +96,9 @@ def _see_gap(process: Process, rank: Rank, sender: str) -> None:
         return
     host = process.body.host
     if host.alive[engine_of(sender)]:
-        notice = (LINK_RESTORED, engine_of(rank.node))
+        notice = (LINK_RESTORED, rank.node)
         host.sent.append((channel_name(rank.node, sender), notice))
-    rank.restored(engine_of(sender))
+    rank.restored(sender)
 
 
 def deliver_commands(process: Process, commands: Channel, begins_turn: bool) -> None:
@@ -139,8 +139,12 @@ def answer(process: Process, index: int, status: int | str, body: tuple[Any, ...
     reply(status, None if body is None else dict(body))
 
 
-def disturb(process: Process, target: str) -> None:
-    """Notify the process that ``target`` has started or stopped."""
+def disturb(process: Process, target: str, refuses: bool) -> None:
+    """Notify the process that ``target`` has started or stopped, or is cut off.
+
+    refuses: it refuses connections now. An effect cannot see which processes are up.
+    """
+    process.body.host.alive[target] = not refuses
     for index, (server, _epoch, caller, route, detail, reply) in enumerate(process.calls):
         if server == target:
             # Without an epoch, the request will be refused.

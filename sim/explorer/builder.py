@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from kvpoll.sim.explorer import acts, budget
 from kvpoll.sim.explorer.aims import Aim, FaultPlan
+from kvpoll.sim.explorer.clock_host import LINKS
 from kvpoll.sim.explorer.host import SURVIVOR, Host, Members, Step
 from kvpoll.sim.explorer.process import Write
 from kvpoll.sim.explorer.reductions import (
@@ -218,7 +219,9 @@ class MoveBuilder:
         for (name, was_up, _), (_, is_up, _) in zip(before, after, strict=True):
             if was_up == is_up:
                 continue
-            notice = (acts.disturb, name.removeprefix(SURVIVOR))
+            target = name.removeprefix(SURVIVOR)
+            down = {member for member, is_running, _ in after if not is_running}
+            notice = (acts.disturb, target, target in down and LINKS not in down)
             effects += [(each, notice) for each in self.processes if engine_of(each) != own]
             if was_up and name in self.engines:
                 method = "engine_drained" if is_planned else "engine_crashed"
@@ -248,4 +251,4 @@ def are_opposite(left: str, right: str) -> bool:
 
 def restored_channel(sender: str) -> Channel:
     """Return the channel of a link that has lost its messages, and has recovered."""
-    return ((LINK_RESTORED, engine_of(sender)),)
+    return ((LINK_RESTORED, sender),)

@@ -111,7 +111,8 @@ class ClockedCluster(Cluster):
         for due_s, index, timer in timers:
             if due_s <= now_s:
                 step = self.host.step(state, members, acts.fire_timer, index, timer)
-                yield self.outcome(step, order.FireDeadline(process, timer_id(timer)))
+                owner = self.timer_owner(process, state, index, timer)
+                yield self.outcome(step, order.FireDeadline(owner, timer_id(timer)))
 
     def _wake(self, node: str, state: State, members: Members) -> Iterator[Outcome]:
         """Make a delayed call that is due. Those with the same name keep their order."""
@@ -171,7 +172,7 @@ class ClockedCluster(Cluster):
         now_s = self.agenda(router).now_s
         if router.admitted and not _is_partitioned(members) and now_s < self.hostile_s:
             notices = [
-                (process, (acts.disturb, engine))
+                (process, (acts.disturb, engine, False))
                 for process in self.processes
                 for engine in self.engines
                 if are_opposite(process, engine)

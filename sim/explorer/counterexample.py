@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import typing
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
@@ -35,7 +36,7 @@ def order_of(path: list[Taken]) -> tuple[str, ...]:
     return tuple(line_of(taken.outcome.label) for taken in path)
 
 
-def ordered(explored: SearchResult, broken: Broken) -> Scenario:
+def ordered(explored: SearchResult, broken: Broken, as_explored: bool = False) -> Scenario:
     """Return the explored scenario with the violating path as its ``order``, and no randomness."""
     scenario = explored.scenario
     requests = scenario.requests or ()
@@ -43,7 +44,8 @@ def ordered(explored: SearchResult, broken: Broken) -> Scenario:
         each._replace(room=ask.room, leaves_at_s=None)
         for each, ask in zip(requests, asks_of(requests, 0), strict=True)
     ]
-    timing = dataclasses.replace(scenario.timing, probes=min(scenario.timing.probes, 1))
+    probes = min(scenario.timing.probes, 1)
+    timing = dataclasses.replace(scenario.timing, probes=probes, as_explored=as_explored)
     lines = order_of(broken.prefix)
     if scenario.faults and explored.plan.from_start_up:
         lines = (line_of(StartUp(explored.plan.late_servers)), *lines)
@@ -74,16 +76,25 @@ def _with_lone_deadlines(broken: Broken) -> Broken:
     return dataclasses.replace(broken, prefix=path)
 
 
+def _replays(
+    protocol: Protocol, explored: SearchResult, broken: Broken
+) -> Iterator[tuple[Run, Outcome]]:
+    """Yield the runs that can follow a path, the one with the plainest file first."""
+    for as_explored in (False, True):
+        for path in (broken, _with_lone_deadlines(broken)):
+            run = Run(protocol, ordered(explored, path, as_explored), explored.profile)
+            try:
+                outcome = run()
+            except Missing:
+                continue
+            yield run, outcome
+
+
 def _confirmed(
     protocol: Protocol, explored: SearchResult, broken: Broken
 ) -> tuple[Run, Outcome] | None:
     """Return a run of the path that violates the invariant, or None if there is none."""
-    for path in (broken, _with_lone_deadlines(broken)):
-        run = Run(protocol, ordered(explored, path), explored.profile)
-        try:
-            outcome = run()
-        except Missing:
-            continue
+    for run, outcome in _replays(protocol, explored, broken):
         if broken.invariant in outcome.violations:
             return run, outcome
     return None
@@ -91,11 +102,8 @@ def _confirmed(
 
 def ends_in_time(protocol: Protocol, explored: SearchResult, broken: Broken) -> bool:
     """Return whether the simulator can follow a path, and then ends its wait within the bound."""
-    try:
-        outcome = Run(protocol, ordered(explored, broken), explored.profile)()
-    except Missing:
-        return False
-    return broken.invariant not in outcome.violations and not _confirmed(protocol, explored, broken)
+    outcomes = [outcome for _, outcome in _replays(protocol, explored, broken)]
+    return bool(outcomes) and all(broken.invariant not in each.violations for each in outcomes)
 
 
 def write(

@@ -128,7 +128,7 @@ def explore(
     shares_rooms = reuses_rooms(asks, plan.by_kind) and not scenario.topology.counts_attempts
     bounds = protocol.bounds_of(profile)._replace(reuses_rooms=shares_rooms, has_clock=has_clock)
     if has_clock:
-        bounds = scenario.topology.bounds(bounds)
+        bounds = scenario.topology.bounds(bounds)._replace(failing_s=0.0)
         reductions = reductions & WITH_CLOCK
     checkers = judges(bounds, tuple(wanted), known)
     if known.keys() - INVARIANTS.keys():

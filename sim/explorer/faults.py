@@ -215,7 +215,7 @@ def _write(state_after: WriteState, cluster: Cluster, aim: Aim) -> None:
             step = cluster.host.step(
                 state, members, acts.mark_write, number, state_after, reports_failure
             )
-            yield cluster.outcome(step, label(process, write_id(write)))
+            yield cluster.outcome(step, label(write.source, write_id(write)))
 
     for process in cluster.prefill_processes:
         cluster.add(aim, process, partial(act, process))
@@ -281,7 +281,7 @@ def stale_resume(cluster: Cluster, aim: Aim) -> None:
         cluster.add_for_engine("late", engine, leave)
         for process in cluster.processes:
             if engine_of(process) == engine:
-                resume = partial(_end_orphans, cluster, process)
+                resume = partial(_end_orphans, cluster)
                 cluster.add("late", process, resume, REFUSED, waits="writes")
 
 
@@ -300,7 +300,7 @@ def _replace_paused(
 
 
 def _end_orphans(
-    cluster: Cluster, process: str, state: State, members: Members, refused: Refused
+    cluster: Cluster, state: State, members: Members, refused: Refused
 ) -> Iterator[Outcome]:
     for number, write in state.writes:
         if write.state == "orphan" and not write.destination.is_read:  # ``offers.py`` has reads.
@@ -308,7 +308,8 @@ def _end_orphans(
                 write.destination, refused
             )
             step = cluster.host.step(state, members, acts.resume_write, number, lands)
-            outcome = cluster.outcome(step, order.EndOrphanWrite(process, write_id(write)), refused)
+            label = order.EndOrphanWrite(write.source, write_id(write))
+            outcome = cluster.outcome(step, label, refused)
             yield cluster.landed(outcome, number, write) if lands else outcome
 
 

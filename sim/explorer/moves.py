@@ -313,10 +313,18 @@ class Cluster(MoveBuilder):
             if wait_s is not None and self._duration_s(process, name) > wait_s:
                 continue
             step = take_step(state, members, acts.fire_timer, rank_index, timer)
+            owner = self.timer_owner(process, state, rank_index, timer)
             if is_expiry:
-                yield self.outcome(step, order.FireExpiry(process, timer_id(timer)))
+                yield self.outcome(step, order.FireExpiry(owner, timer_id(timer)))
             else:
-                yield self.outcome(step, order.FireDeadline(process, timer_id(timer), is_early))
+                yield self.outcome(step, order.FireDeadline(owner, timer_id(timer), is_early))
+
+    def timer_owner(self, process: str, state: State, rank_index: int, timer: Timer) -> str:
+        """Return how an order names a timer's rank. A process stands for the first that has it."""
+        if all(index >= rank_index for index, other in state.timers if other == timer):
+            return process
+        ranks = [rank for rank, owner in self.host.process_of.items() if owner == process]
+        return ranks[rank_index]
 
     def _duration_s(self, process: str, timer_name: str) -> float:
         role = "sender" if process in self.prefill_processes else "receiver"

@@ -47,19 +47,18 @@ def add_moves(cluster: Cluster) -> None:
         return
     for prefill in cluster.prefill_processes:
         arrives = partial(_arrival_label, prefill)
-        labelled = partial(_read_label, prefill)
         # Each move has a label, a kind, an event, and the states of the offers that it applies to.
         moves: list[tuple[Label, Kind | Aim, Event, tuple[str, ...]]] = [
             (partial(arrives, Urgency.SOON), "step", _arrive, ("posted",)),
             (partial(arrives, Urgency.LATER), "late", _arrive, ("late", "dropped", "orphan")),
-            (partial(labelled, order.EndWrite, is_read=True), "step", _land, ("posted",)),
-            (partial(labelled, order.EndWrite, is_late=True), "late", _land, ("late",)),
-            (partial(labelled, order.LandFailedWrite), "late", _land, ("dropped",)),
-            (partial(labelled, order.EndOrphanWrite), "late", _land, ("orphan",)),
+            (partial(_read_label, order.EndWrite, is_read=True), "step", _land, ("posted",)),
+            (partial(_read_label, order.EndWrite, is_late=True), "late", _land, ("late",)),
+            (partial(_read_label, order.LandFailedWrite), "late", _land, ("dropped",)),
+            (partial(_read_label, order.EndOrphanWrite), "late", _land, ("orphan",)),
         ]
         for name, is_confirmed in FAILURES.items():
             fails = partial(
-                labelled, order.FailWrite, is_read=True, is_unconfirmed=not is_confirmed
+                _read_label, order.FailWrite, is_read=True, is_unconfirmed=not is_confirmed
             )
             moves += [(fails, aim, _fail, ("posted",)) for aim in cluster.plan.of_kind(name)]
         for decode in cluster.decode_processes:
@@ -75,10 +74,8 @@ def _arrival_label(prefill: str, urgency: Urgency, write: Write) -> OrderStep:
     return order.RunCall(prefill, PendingCall(name), urgency)
 
 
-def _read_label(
-    prefill: str, kind: Callable[..., OrderStep], write: Write, **flags: bool
-) -> OrderStep:
-    return kind(prefill, write_id(write), **flags)
+def _read_label(kind: Callable[..., OrderStep], write: Write, **flags: bool) -> OrderStep:
+    return kind(write.source, write_id(write), **flags)
 
 
 def _move(

@@ -31,8 +31,8 @@ from kvpoll.sim.simulator.ordered import write_id
 UNCONFIRMED: Final = ("unconfirmed", "cut")
 """The states of a failed write whose end the transport confirms late or never."""
 
-Label = Callable[[WriteId], OrderStep]
-"""Returns the step that labels a move of one write."""
+Label = Callable[[str, WriteId], OrderStep]
+"""Returns the step that labels a move of one write, given its rank. A group's writes share ids."""
 
 
 def add_moves(cluster: MoveBuilder, process: str) -> None:
@@ -45,20 +45,20 @@ def add_moves(cluster: MoveBuilder, process: str) -> None:
         cluster.add(kind, process, bound, *others, waits="writes", optional=optional)
 
     def settles(state: Unsettled) -> Label:
-        return partial(order.SettleWrite, process, state=state)
+        return partial(order.SettleWrite, state=state)
 
     topology = cluster.topology
-    add(partial(order.EndWrite, process), "step", partial(_end, "posted"), REFUSED)
-    add(partial(order.EndWrite, process, is_late=True), "late", partial(_end, "late"), REFUSED)
-    add(partial(order.LandFailedWrite, process), "step", _land_failed, REFUSED, optional=True)
+    add(order.EndWrite, "step", partial(_end, "posted"), REFUSED)
+    add(partial(order.EndWrite, is_late=True), "late", partial(_end, "late"), REFUSED)
+    add(order.LandFailedWrite, "step", _land_failed, REFUSED, optional=True)
     add(settles(Unsettled.FAILED), "step", partial(_settle, ("failed", "over")))
     if topology.settles_writes and cluster.faults.get("write_unsettled", 0):
         add(settles(Unsettled.UNCONFIRMED), "late", partial(_settle, UNCONFIRMED))
     if topology.fences_writes:
         add(settles(Unsettled.FENCED), "step", _settle_fenced, REFUSED)
     if topology.drops_writes:
-        add(partial(order.DropWrite, process), "late", _drop)
-        add(partial(order.LoseDroppedWrite, process), "late", _lose_dropped)
+        add(order.DropWrite, "late", _drop)
+        add(order.LoseDroppedWrite, "late", _lose_dropped)
 
 
 def _end(
@@ -75,7 +75,7 @@ def _end(
             continue
         if cluster.is_target_up(write, members) and not is_refused(write.destination, refused):
             step = cluster.host.step(state, members, acts.end_write, number, "completed")
-            outcome = cluster.outcome(step, label(write_id(write)), refused)
+            outcome = cluster.outcome(step, label(write.source, write_id(write)), refused)
             yield cluster.landed(outcome, number, write)
         else:
             after = "over" if cluster.topology.settles_writes else "cut"
@@ -83,7 +83,7 @@ def _end(
             step = cluster.host.step(
                 state, members, acts.mark_write, number, after, reports_failure
             )
-            yield cluster.outcome(step, label(write_id(write)), refused)
+            yield cluster.outcome(step, label(write.source, write_id(write)), refused)
 
 
 def _land_failed(
@@ -103,7 +103,7 @@ def _land_failed(
             step = cluster.host.step(
                 state, members, acts.mark_write, number, after, reports_failure
             )
-        outcome = cluster.outcome(step, label(write_id(write)), refused)
+        outcome = cluster.outcome(step, label(write.source, write_id(write)), refused)
         yield cluster.landed(outcome, number, write)
 
 
@@ -117,7 +117,7 @@ def _settle(
     for number, write in state.writes:
         if write.state in which:
             step = cluster.host.step(state, members, acts.end_write, number, "settled")
-            yield cluster.outcome(step, label(write_id(write)))
+            yield cluster.outcome(step, label(write.source, write_id(write)))
 
 
 def _settle_fenced(
@@ -129,14 +129,14 @@ def _settle_fenced(
             continue
         if cluster.is_target_up(write, members) and is_fenced(write.destination, refused):
             step = cluster.host.step(state, members, acts.end_write, number, "settled")
-            yield cluster.outcome(step, label(write_id(write)), refused)
+            yield cluster.outcome(step, label(write.source, write_id(write)), refused)
 
 
 def _drop(cluster: MoveBuilder, label: Label, state: State, members: Members) -> Iterator[Outcome]:
     for number, write in state.writes:
         if write.state in UNCONFIRMED:
             step = cluster.host.step(state, members, acts.drop_write, number)
-            yield cluster.outcome(step, label(write_id(write)))
+            yield cluster.outcome(step, label(write.source, write_id(write)))
 
 
 def _lose_dropped(
@@ -145,4 +145,4 @@ def _lose_dropped(
     for number, write in state.writes:
         if write.state == "dropped":
             step = cluster.host.step(state, members, acts.forget_write, number)
-            yield cluster.outcome(step, label(write_id(write)))
+            yield cluster.outcome(step, label(write.source, write_id(write)))

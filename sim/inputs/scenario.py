@@ -78,7 +78,7 @@ EXPECTATION: Final = {
 ANY: Final = "*"
 """In an expectation's ``follows``: any other invariant may be violated too."""
 
-WIDENED: Final = ("S1", "S9", "L8", "L9", "L10", "L11", "L12")
+WIDENED: Final = ("S1", "S9", "L8", "L9", "L10", "L11", "L12", "R3", "O2")
 """The invariants that detect more than they did in some release, whose files cannot list them."""
 
 _USER_INVARIANT: Final = re.compile(r"[A-Za-z_]\w{3,}")
@@ -121,6 +121,8 @@ class Timing:
     * real_speed: the largest speed-up over wall time at which the race still occurs on real
       processes.
     * tick_s: gives the explorer a clock with this resolution; 0 is none.
+    * as_explored: the ``order`` leaves out what the explorer does: a message that equals one in
+      flight, one to an engine that is down, and with a clock the time that a step takes.
     """
 
     hostile_s: float = 30.0
@@ -129,6 +131,7 @@ class Timing:
     quiet_s: float = 450.0
     real_speed: float = 20.0
     tick_s: float = 0.0
+    as_explored: bool = False
 
 
 @dataclass(frozen=True)

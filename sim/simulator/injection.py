@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.simulator.fault_targets import (
@@ -14,6 +14,19 @@ from kvpoll.spec.invariants.monitor import SCHEDULER_PAUSE
 from kvpoll.spec.trace import FaultEnded, engine_of
 
 Cluster_co = TypeVar("Cluster_co", bound=FaultCluster, covariant=True)
+
+PROMPT_DELAY_S: Final = 2.0
+"""A link that delays a message for longer cannot meet the invariants' ``propagate_s``."""
+
+
+def delay_of(fault: Fault) -> float:
+    """Return the seconds by which a fault delays each message on a link, or 0."""
+    return float(fault.parameters.get("delay_s", 0.0)) if "slows" in fault.kind.traits else 0.0
+
+
+def holds_messages(fault: Fault) -> bool:
+    """Return whether a fault delays messages for so long that its target is as good as cut off."""
+    return delay_of(fault) > PROMPT_DELAY_S
 
 
 def traced_kind(fault: Fault) -> str:
@@ -39,6 +52,7 @@ class Injection(Generic[Cluster_co]):
     acted: the ids of the faults that have had an effect.
     strikes: how often each fault with a ``count`` has struck, by fault id.
     deferred: the calls that wait for the end of a pause, by fault id.
+    held_until_s: when the last message arrives that an ended fault has held (``holds_messages``).
     """
 
     def __init__(self, cluster: Cluster_co) -> None:
@@ -48,19 +62,30 @@ class Injection(Generic[Cluster_co]):
         self.acted: set[str] = set()
         self.strikes: Counter[str] = Counter()
         self.deferred: dict[str, list[Callable[[], None]]] = {}
+        self.held_until_s = 0.0
         self.rng = self.world.random("faults")
         self._awaiting: dict[tuple[str, ...], list[Fault]] = {}
         self.world.network.on_hit = self.hit
 
     def end(self, fault: Fault) -> None:
-        """End a fault if it is active."""
-        if fault.id in self.active:
-            _, effect = self.active.pop(fault.id)
-            next(effect, None)
-            node = traced_node(fault)
-            self.world.emit(
-                FaultEnded(t=self.world.now, node=node, fault=fault.id, kind=traced_kind(fault))
-            )
+        """End a fault if it is active. In the trace, it lasts while it still holds messages."""
+        if fault.id not in self.active:
+            return
+        _, effect = self.active.pop(fault.id)
+        next(effect, None)
+        if not holds_messages(fault):
+            self._trace_end(fault)
+            return
+        # Delays add up, and a channel keeps its order.
+        held_s = delay_of(fault) + sum(delay_of(other) for other, _ in self.active.values())
+        self.held_until_s = max(self.held_until_s, self.world.now + held_s)
+        self.world.after(self.held_until_s - self.world.now, self._trace_end, fault)
+
+    def _trace_end(self, fault: Fault) -> None:
+        node = traced_node(fault)
+        self.world.emit(
+            FaultEnded(t=self.world.now, node=node, fault=fault.id, kind=traced_kind(fault))
+        )
 
     def fired(self, fault: Fault) -> None:
         """Record that the fault had an effect."""

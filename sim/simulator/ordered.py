@@ -17,7 +17,7 @@ from kvpoll.sim.inputs.order import GAP, LINK_RESTORED, HttpRequest, OrderStep, 
 from kvpoll.sim.inputs.order_text import text_of
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.schedulers.direct import DirectWorker, LegalCall
-from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
+from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
@@ -115,6 +115,10 @@ def write_id(write: PostedChunk) -> WriteId:
     return WriteId(write.chunk, room, attempt, write.destination.node)
 
 
+def _is_named(write: Write, process: str, name: WriteId) -> bool:
+    return covers(process, write.source.node) and write_id(write) == name
+
+
 @contextmanager
 def without_memory(workers: Iterable[Worker]) -> Iterator[None]:
     """Make the allocations of these workers fail inside this context."""
@@ -188,7 +192,7 @@ class Order:
         self.cluster = cluster
         self.asks = Named({ask.rid: ask for ask in asks})
         self.requests: Named[str, Request] = Named()
-        self.failed: Named[WriteId, Write] = Named()
+        self.failed: list[Write] = []
         self.amnesia: dict[str, bool] = {}
         self._fired: set[tuple[str, order.TimerId]] = set()
 
@@ -303,7 +307,7 @@ class Order:
 
     def pass_time(self, step: order.PassTime) -> None:
         """Advance the clock, while all pending calls stay held."""
-        self.world.pass_time(self.world.now + step.seconds)
+        self.world.tick(step.seconds)
 
     def receive_commands(self, step: order.ReceiveCommands) -> None:
         """Deliver the router's commands, and run the scheduler turns that read them."""
@@ -321,12 +325,13 @@ class Order:
             channel.serial = channel.serial - 1
             channel.has_gap = False
         if step.message in (LINK_RESTORED, GAP):
+            peer = step.sender if self.world.as_explored else engine_of(step.sender)
             for rank in self._ranks(step.node):
-                rank.restored(engine_of(step.sender))
+                rank.restored(peer)
             return
 
-        self._drop_superseded(step.sender, step.node)
-        names = [pending.parcel.message for pending in self._messages(step.sender, step.node)]
+        self.world.drop_superseded(step.sender, step.node)
+        names = [pending.parcel.message for pending in self.world.messages(step.sender, step.node)]
         # Repeats that the explorer has left out arrive first.
         skipped = names.index(step.message) if step.message in names else 0
         self._deliver(step.sender, step.node, skipped + 1, step.is_duplicated)
@@ -339,7 +344,7 @@ class Order:
             message = self._message(sender, receiver)
             self._take(message)
             if is_duplicated:
-                self.world.after(STEP_S, message.function, *message.arguments)
+                self.world.duplicate(message)
 
     def _take_reading_turns(self, process: str, is_command: bool) -> None:
         """Run the held turn of each scheduler that has received a command or a pipeline step."""
@@ -351,31 +356,9 @@ class Order:
             if has_input and turns:
                 self._take(turns[0])
 
-    def _drop_superseded(self, node: str, to: str) -> None:
-        """Drop each status that a later one on the channel replaces, as the explorer does."""
-        latest: dict[Any, HeldCall] = {}
-        for pending in self._messages(node, to):
-            parcel = pending.parcel
-            if parcel.message in REPLACED_BY_LATER:
-                status = parcel.arguments[-1]
-                subject = (parcel.incarnation, status.stage, status.rid)
-                if subject in latest:
-                    self.world.waiting.remove(latest[subject])
-                latest[subject] = pending
-
     def _message(self, node: str, to: str) -> HeldCall:
         """Return the first message on a channel."""
-        return self._nth(f"{to} hears {node}", self._messages(node, to), 0)
-
-    def _messages(self, node: str, to: str) -> list[HeldCall]:
-        """Return the messages on a channel."""
-        return [
-            pending
-            for pending in self.world.waiting
-            if pending.is_message
-            and covers(node, pending.parcel.sender)
-            and covers(to, pending.parcel.receiver)
-        ]
+        return self._nth(f"{to} hears {node}", self.world.messages(node, to), 0)
 
     def lose_message(self, step: order.LoseMessage) -> None:
         """Drop the first message on a channel."""
@@ -438,20 +421,19 @@ class Order:
         """Return the held call that finishes a write."""
 
         def is_wanted(pending: HeldCall) -> bool:
-            if pending.function != self.cluster.transport.finish:
-                return False
-            posted = pending.arguments[0]
-            return covers(process, posted.source.node) and write_id(posted) == write
+            is_end = pending.function == self.cluster.transport.finish
+            return is_end and _is_named(pending.arguments[0], process, write)
 
         return self._find(text_of(write), is_wanted)
 
-    def _take_for_write(self, write: WriteId, *methods: Callable[[Write], None]) -> None:
+    def _take_for_write(self, step: order.SettleWrite | order.DropWrite, *methods: object) -> None:
         """Run the first held call of one of these methods of the transport for a write."""
 
         def is_wanted(pending: HeldCall) -> bool:
-            return pending.function in methods and write_id(pending.arguments[0]) == write
+            is_method = pending.function in methods
+            return is_method and _is_named(pending.arguments[0], step.process, step.write)
 
-        self._take(self._find(text_of(write), is_wanted))
+        self._take(self._find(text_of(step.write), is_wanted))
 
     def end_write(self, step: order.EndWrite | order.LandFailedWrite) -> None:
         """Finish a write: it lands, or fails if its target has died."""
@@ -462,26 +444,29 @@ class Order:
         found = self._find_end(step.process, step.write)
         self.world.waiting.remove(found)
         write = found.arguments[0]
-        self.failed[step.write] = write
+        self.failed.append(write)
         self.cluster.transport.fail(write, settle_s=1.0, is_confirmed=not step.is_unconfirmed)
 
     def land_failed_write(self, step: order.LandFailedWrite) -> None:
         """Place the bytes of a failed write."""
+        failed: Named[WriteId, Write] = Named(
+            {write_id(each): each for each in self.failed if covers(step.process, each.source.node)}
+        )
         # A read also fails without a step of its own, when its offer is withdrawn.
-        if step.write not in self.failed and self.world.topology.mapped:
+        if step.write not in failed and self.world.topology.mapped:
             self.end_write(step)
             return
-        write = self.failed[step.write]
+        write = failed[step.write]
         self.cluster.transport.land(write, len(write.pages))
 
     def settle_write(self, step: order.SettleWrite) -> None:
         """Settle a failed write, so that none of its bytes moves any more."""
         transport = self.cluster.transport
-        self._take_for_write(step.write, transport.settle_failed, transport.await_fence)
+        self._take_for_write(step, transport.settle_failed, transport.await_fence)
 
     def drop_write(self, step: order.DropWrite) -> None:
         """Have the writer destroy the agent of a failed write."""
-        self._take_for_write(step.write, self.cluster.transport.drop)
+        self._take_for_write(step, self.cluster.transport.drop)
 
     # -- faults
 

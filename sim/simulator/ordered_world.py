@@ -6,11 +6,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER
 from kvpoll.sim.simulator.call_names import name_of
-from kvpoll.sim.simulator.network import Parcel
+from kvpoll.sim.simulator.network import Parcel, crosses_sides
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import FaultBegan, FaultEnded
+from kvpoll.spec.trace import FaultBegan, FaultEnded, covers, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 
@@ -61,24 +62,67 @@ class HeldCall(NamedTuple):
 
 
 class OrderedWorld(World):
-    """Holds back every delayed call between ``hold`` and ``release``."""
+    """Holds back every delayed call between ``hold`` and ``release``.
+
+    as_explored: channels and the clock behave as the explorer's do (``Timing.as_explored``).
+    """
 
     KEEPS_TIME = False  # An order is checked as the explorer, which finds it, checks it.
     is_held = False
     is_cut = False
+    as_explored = False
     waiting: list[HeldCall]
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
         """Schedule a call. While the world is held, a delayed call waits for its line instead."""
         if not self.is_held or not delay_s:
             super().after(delay_s, function, *arguments)
-        else:
-            self.waiting.append(
-                HeldCall(due_s=self.now + delay_s, function=function, arguments=arguments)
-            )
+            return
+        call = HeldCall(due_s=self.now + delay_s, function=function, arguments=arguments)
+        if not (self.as_explored and call.is_message and self._is_left_out(call.parcel)):
+            self.waiting.append(call)
 
     later = after
     forget_after = after
+
+    def _is_left_out(self, parcel: Parcel) -> bool:
+        """Return whether the explorer keeps a message between the sides off its channel.
+
+        It does so if the receiver is down, or if an equal message is in flight.
+        """
+        if not crosses_sides(parcel.sender, parcel.receiver):
+            return False
+        if not self.alive[engine_of(parcel.receiver)]:
+            return True
+        in_flight = self.messages(parcel.sender, parcel.receiver)
+        return any(pending.parcel.arguments == parcel.arguments for pending in in_flight)
+
+    def messages(self, node: str, to: str) -> list[HeldCall]:
+        """Return the messages on a channel."""
+        return [
+            pending
+            for pending in self.waiting
+            if pending.is_message
+            and covers(node, pending.parcel.sender)
+            and covers(to, pending.parcel.receiver)
+        ]
+
+    def drop_superseded(self, node: str, to: str) -> None:
+        """Drop each status that a later one on the channel replaces, as the explorer does."""
+        latest: dict[Any, HeldCall] = {}
+        for pending in self.messages(node, to):
+            parcel = pending.parcel
+            if parcel.message in REPLACED_BY_LATER:
+                status = parcel.arguments[-1]
+                subject = (parcel.incarnation, status.stage, status.rid)
+                if subject in latest:
+                    self.waiting.remove(latest[subject])
+                latest[subject] = pending
+
+    def duplicate(self, message: HeldCall) -> None:
+        """Put a delivered message back on its channel. The explorer's stays at the head."""
+        place = 0 if self.as_explored else len(self.waiting)
+        self.waiting.insert(place, message._replace(due_s=self.now + STEP_S))
 
     def is_silent(self, node: str, other: str) -> bool:
         """Return whether heartbeats go unanswered.
@@ -112,8 +156,22 @@ class OrderedWorld(World):
         """Advance the clock to ``until_s``, and run the calls that have no delay."""
         self.env.run(until=max(self.now + STEP_S / 10, until_s))
 
+    def tick(self, seconds: float) -> None:
+        """Let time pass because a line says so."""
+        self.pass_time(self.now + seconds)
+
 
 class ClockedWorld(OrderedWorld):
     """Hosts the order of a scenario with ``tick_s``."""
 
     KEEPS_TIME = True
+
+    def pass_time(self, until_s: float) -> None:
+        """In the explorer's order, steps take no time: they would add up, and miss a tick."""
+        if self.as_explored:
+            self.env.run_due_calls()
+        else:
+            super().pass_time(until_s)
+
+    def tick(self, seconds: float) -> None:
+        super().pass_time(self.now + seconds)

@@ -35,8 +35,8 @@ from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.simulator.ordered import Missing, Order, asks_of
 from kvpoll.sim.simulator.ordered_world import ClockedWorld, OrderedWorld
 from kvpoll.sim.simulator.sessions import send_later_turns
+from kvpoll.sim.simulator.world import EFFECT_MAX_S, World
 from kvpoll.sim.simulator.world import Enough as Enough
-from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants import Coverage
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
@@ -374,6 +374,7 @@ class Run:
         elif not starts_cluster:
             cluster.start()
             self._advance(world, UP_S)
+        world.as_explored = scenario.timing.as_explored
         world.hold()
         order = Order(world, cluster, asks_of(arrivals, scenario.timing.probes))
         if late_servers:
@@ -416,6 +417,8 @@ def run_healed_phase(
 ) -> None:
     """End the faults, send probe requests, wait until the cluster is idle, and check for leaks."""
     injector.heal()
+    if injector.held_until_s > world.now:
+        _await_effect(world, injector.held_until_s, advance)
     give_up_at = world.now + world.bounds.limit_s + world.bounds.end_s
     # A drain that has begun runs to its end.
     while cluster.router.draining and world.now < give_up_at:
@@ -460,19 +463,33 @@ def expiry_s(profile: Profile) -> float:
 
 def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], None]) -> None:
     """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is
-    generated.
+    generated. What a fault has put off must have happened, and its rooms must have expired.
     """
     quiet_s = quiet_time_s(timing, world.protocol, world.profile)
+    aftermath_s = min(quiet_s, remembered_s(world.profile) + world.bounds.stall_s)
     while True:
         renewals = world.marks.get("deadline_renewed")
         generates_until_s = world.last_due_s(GENERATING)
         advance(world.now + quiet_s)
         is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
-        if world.marks.get("deadline_renewed") == renewals and not is_busy:
+        if world.last_effect_s > world.now - aftermath_s:
+            _await_effect(world, world.last_effect_s, advance)
+        elif world.marks.get("deadline_renewed") == renewals and not is_busy:
             break
     has_periodic_call = world.last_due_s(REPEATERS) > world.now
     if has_periodic_call and not world.topology.counts_attempts:
         advance(world.now + expiry_s(world.profile))
+
+
+def _await_effect(world: World, due_s: float, advance: Callable[[float], None]) -> None:
+    """Run until what a fault has put off has happened. Raises BadInput if that is too far away."""
+    if due_s > world.now + EFFECT_MAX_S:
+        raise BadInput(
+            f"a fault puts a write or a message off until {due_s:g} s, and the check for leaks "
+            f"would have to wait for it; give it a delay of at most {EFFECT_MAX_S:g} s"
+        )
+    if due_s > world.now:
+        advance(due_s)
 
 
 def _arrive(

@@ -93,6 +93,9 @@ comparisons.
 """
 
 
+EFFECT_MAX_S: Final = 86_400.0
+"""A run waits at most this long for what a fault has put off."""
+
 CALL_LENGTH: Final = 5
 """A call's entry in the heap has this length. SimPy's own entries are shorter."""
 
@@ -138,6 +141,12 @@ class Clock(simpy.Environment):
             function(*arguments)
         super().step()
 
+    def run_due_calls(self) -> None:
+        """Run the calls without a delay, and those that they schedule, while no time passes."""
+        while self.soon and self.soon[0][0] <= self._world.now:
+            _, _, _, function, arguments = heappop(self.soon)
+            function(*arguments)
+
 
 class World(Simulated):
     """Hosts all ranks of one run.
@@ -146,6 +155,7 @@ class World(Simulated):
     watch: the monitors of the invariants.
     observers: the subscribers of each event type. Hot paths build no event that has none.
     marks: how often each mark has occurred.
+    last_effect_s: when the last thing happens that a fault has put off.
     cluster: the processes, which set this attribute when they are built.
     """
 
@@ -184,6 +194,7 @@ class World(Simulated):
         self.epochs: dict[str, int] = {}
         self.alive: dict[str, bool] = {}
         self.survivors: dict[str, int] = {}
+        self.last_effect_s = -math.inf
         self.cluster: Nodes
         self._rank_rngs: dict[str, Random] = {}
         self._publications = 0
@@ -204,6 +215,16 @@ class World(Simulated):
 
     later = after
     forget_after = after
+
+    def postpone(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
+        """Schedule a call that a fault has put off. One that comes after days stands for none."""
+        if delay_s <= EFFECT_MAX_S:
+            self.expect_effect(delay_s)
+        self.after(delay_s, function, *arguments)
+
+    def expect_effect(self, delay_s: float) -> None:
+        """Have the check for leaks wait for an effect of a fault that comes after this delay."""
+        self.last_effect_s = max(self.last_effect_s, self.now + delay_s)
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         rng = self._rank_rngs[node]
