@@ -593,6 +593,8 @@ class PrefillScheduler(Scheduler):
 
     def _send_prompt(self, job: Job) -> None:
         """With prefill first, send all pages once they are computed and decode has published."""
+        if self.rank.timers.stopped:  # The process has died since this call was scheduled.
+            return
         is_computed = job.queue == "Inflight" and bool(job.pages)
         if is_computed and self.rank.poll(job.entry) == "WaitingForInput":
             self.send(job, first=0, pages=job.pages, last=True)

@@ -105,7 +105,7 @@ class BootstrapServer:
             world.after(latency_s, self.deliver_response, client, route, "refused", None, reply)
         elif self.slow_s + latency_s * 2 > timeout_s:
             world.after(timeout_s, self.deliver_response, client, route, "timeout", None, reply)
-            world.after(self.slow_s, self._handle_unheard, route, detail, self.epoch)
+            world.postpone(self.slow_s, self._handle_unheard, route, detail, self.epoch)
             if route == "PUT /route" and self.slow_s > timeout_s:
                 self.has_missed_exit = True
         else:

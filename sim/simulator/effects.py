@@ -253,8 +253,9 @@ class _Strike:
         transport.end_struck(write, duration_s + late_s, end)
 
     def _fail(self, transport: Transport, write: Write) -> None:
-        world = self.injection.world
+        world = transport.world
         parameters = self.fault.parameters
+        world.expect_effect(parameters["settle_s"])
         placed = int(len(write.pages) * parameters["places"])
         transport.fail(write, parameters["settle_s"], parameters.get("confirmed", True))
         if placed:

@@ -7,7 +7,13 @@ from typing import Any, Final
 
 from kvpoll.sim.inputs.faults import CONSULTED, FOR_EVER_S, Fault
 from kvpoll.sim.simulator.effects import EFFECTS, consulted
-from kvpoll.sim.simulator.injection import Cluster_co, Injection, traced_kind, traced_node
+from kvpoll.sim.simulator.injection import (
+    Cluster_co,
+    Injection,
+    holds_messages,
+    traced_kind,
+    traced_node,
+)
 from kvpoll.spec.trace import EVENTS, FaultBegan, engine_of
 
 ROUNDING_S: Final = 1e-6
@@ -63,7 +69,7 @@ class Injector(Injection[Cluster_co]):
             return
         hits_engine = "whole_engine" in fault.kind.traits or fault.pauses_scheduler
         affected = engine_of(fault.target) if hits_engine else fault.target
-        severs = (affected,) if fault.kind.severs else ()
+        severs = (affected,) if fault.kind.severs or holds_messages(fault) else ()
         world = self.world
         world.emit(
             FaultBegan(

@@ -49,9 +49,10 @@ class Channel:
     serial: the last serial number that was used.
     serials: what the receiver's process of ``receiver_epoch`` has seen.
     has_gap: a message was lost, and none has arrived since.
+    awaits_ping: a heartbeat will reveal that gap, so a further loss needs no other.
     """
 
-    __slots__ = ("epoch", "has_gap", "receiver_epoch", "serial", "serials")
+    __slots__ = ("awaits_ping", "epoch", "has_gap", "receiver_epoch", "serial", "serials")
 
     def __init__(self, epoch: int, receiver_epoch: int) -> None:
         self.epoch = epoch
@@ -59,6 +60,7 @@ class Channel:
         self.serial = 0
         self.serials = Serials(1)
         self.has_gap = False
+        self.awaits_ping = False
 
 
 class Network:
@@ -184,16 +186,10 @@ class Network:
         self._serial += 1
         serial = self._serial
         if self._observers[Sent]:
-            world.emit(
-                Sent(
-                    t=world.now,
-                    node=node,
-                    to=to,
-                    message=message,
-                    incarnation=incarnation,
-                    serial=serial,
-                )
-            )
+            # R3 receives every message, so the event is built by position and passed on here.
+            event = Sent(world.now, node, to, message, incarnation, serial)
+            for observer in self._observers[Sent]:
+                observer(event)
         delay_s = self._reserve_arrival(node, to, self.latency_s(node))
         epoch = world.epochs.get(engine_of(to), 0)
         # This runs for every message, and tuple.__new__ skips the NamedTuple's slow constructor.
@@ -302,8 +298,10 @@ class Network:
         elif is_noticed and crosses_sides(node, to):
             channel = self._channel(node, to)
             channel.serial += 1
-            if not channel.has_gap or message == "Ping":
+            is_covered = channel.has_gap and channel.awaits_ping
+            if not is_covered or message == "Ping":
                 channel.has_gap = True
+                channel.awaits_ping = True
                 world.after(world.profile.number("heartbeat_interval_s"), self._ping, node, to)
 
     def _channel(self, node: str, to: str) -> Channel:
@@ -321,6 +319,7 @@ class Network:
         elif channel.receiver_epoch != receiver_epoch:
             channel.receiver_epoch = receiver_epoch
             channel.serials = Serials(1)
+            channel.awaits_ping = False  # It may have gone to the predecessor.
             if not self.world.topology.numbers_messages:
                 channel.serial = 0
         return channel
@@ -340,7 +339,11 @@ class Network:
         channel = self.channels.get((node, to))
         world = self.world
         is_up = world.alive.get(engine_of(node), True) and world.alive.get(engine_of(to), True)
-        if channel is not None and channel.has_gap and is_up and not self.is_severed(node, to):
+        if channel is None or not channel.has_gap:
+            return
+        if not is_up:
+            channel.awaits_ping = False
+        elif not self.is_severed(node, to):
             self.send(node, to, "Ping", NOBODY, _answer_ping)
 
     def restore(self, left: str, right: str) -> None:

@@ -175,6 +175,7 @@ class Transport:
 
     def end_struck(self, write: Write, delay_s: float, end: Callable[[Write], None]) -> None:
         """Call a fault's ``end`` for a write after a delay, unless it is rescheduled by then."""
+        self.world.expect_effect(delay_s)  # The write holds pages, however late it ends.
         self.world.after(delay_s, self._end_struck, self._struck[write.serial], end)
 
     def _end_struck(

@@ -48,7 +48,8 @@ class Repeats:
         """Start the delay of a leg's copies. With prefill first, decode's leg is due only later."""
         for fault, rid in self._planned.pop((request.rid, side), ()):
             copy = self._shifted(request._replace(rid=rid), fault)
-            self._stage.world.after(fault.parameters["delay_s"], self._repeat, fault, side, copy)
+            delay_s = fault.parameters["delay_s"]
+            self._stage.world.postpone(delay_s, self._repeat, fault, side, copy)
 
     def _shifted(self, request: Request, fault: Fault) -> Request:
         """Move a copy to other engines. A side that is not repeated keeps its engine."""

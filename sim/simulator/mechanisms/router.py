@@ -85,7 +85,7 @@ class RetryingRouter(Router):
         if delay is not None:
             delay_s = delay.parameters["delay_s"]
             self.sent_t[request.rid, side] = self.host.now + delay_s
-            self.host.after(delay_s, self._send_request, side, request)
+            self.stage.world.postpone(delay_s, self._send_request, side, request)
         elif request.rid in self.lags:
             self._send_lagging(side, request)
         else:
@@ -104,7 +104,7 @@ class RetryingRouter(Router):
             # Prefill need not wait for so slow a router.
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
         self.sent_t[request.rid, side] = self.host.now + lag_s
-        self.host.after(lag_s, self._send_leg, side, request)
+        self.stage.world.postpone(lag_s, self._send_leg, side, request)
 
     def _send_request(self, side: str, request: Request) -> None:
         """Send a leg, unless its request has ended while it was delayed."""
@@ -124,7 +124,7 @@ class RetryingRouter(Router):
         command: Command = ("abort", request.rid, cause)
         if request.rid in self.lags and cause in (DRAINING, DECLINED):
             lag_s = self.lags[request.rid]["cancel_s"]
-            self.host.after(lag_s, super()._send, side, request, "Cancel", command)
+            self.stage.world.postpone(lag_s, super()._send, side, request, "Cancel", command)
         else:
             super()._send(side, request, "Cancel", command)
 
