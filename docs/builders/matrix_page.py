@@ -68,7 +68,7 @@ def page(matrix: Matrix) -> str:
         INTRODUCTION,
         _extent(matrix),
         LEGEND,
-        *_table(results, columns),
+        *_table(results, columns, matrix["invariants"]),
         "",
         *matrix_settings.adapters(matrix["found"]),
         "",
@@ -124,11 +124,14 @@ def _extent(matrix: Matrix) -> str:
 # -- the table
 
 
-def _table(results: Columns, columns: Sequence[str]) -> Iterator[str]:
+def _table(results: Columns, columns: Sequence[str], recorded: Sequence[str]) -> Iterator[str]:
     notes = Footnotes()
     rows = []
     for code, invariant in INVARIANTS.items():
-        cells = [_cell(results[column], code, notes) for column in columns]
+        if code in recorded:
+            cells = [_cell(results[column], code, notes) for column in columns]
+        else:
+            cells = [f"- {notes.mark('it is newer than these results')}"] * len(columns)
         rows.append([f"{code} {invariant.name}", *cells])
     headings = [column.replace("sglang-", "") for column in columns]
     yield from compact_table(["", *headings], rows)
@@ -147,6 +150,8 @@ def _cell(results: Sequence[Result], invariant: str, notes: Footnotes) -> str:
         return f"**{min(steps)}**"
     if any(invariant in run["broken"] for run in runs):
         return "**run**"
+    if any(invariant in result["not_played"] for result in explored):
+        return "**not replayed**"
     if any(invariant in run["judged"] for run in runs):
         return "holds in runs"
     checking = [result for result in explored if invariant not in result["unjudged"]]
@@ -157,7 +162,7 @@ def _cell(results: Sequence[Result], invariant: str, notes: Footnotes) -> str:
 
 def _why_unchecked(explored: Sequence[Result], invariant: str) -> str:
     if invariant in CLOCKED:
-        return f"there is no run in which {CLOCKED[invariant].description}"
+        return f"there is no run in which {CLOCKED[invariant]}"
     # Without its details in parentheses, a reason is the same for many scenarios.
     reasons = {result["unjudged"][invariant].partition(" (")[0] for result in explored}
     if UNENDED in reasons:
@@ -217,6 +222,11 @@ def _verdict_of_explorer(candidate: Candidate, results: Columns) -> _Verdict:
     if invariant in with_defects["broken"]:
         word = "not confirmed" if is_violated_anyway else "confirmed"
         when = f"after {with_defects['broken'][invariant]} steps"
+    elif invariant in with_defects["not_played"]:
+        word = "open"
+        when = "in an interleaving that the simulator does not reproduce"
+    elif with_defects["whole"] and invariant in with_defects["unjudged"]:
+        return _Verdict("open", f"Exploring `{candidate.model}` does not check {invariant}.")
     elif with_defects["whole"]:
         word = "not confirmed"
         when = "in no interleaving"

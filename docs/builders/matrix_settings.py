@@ -11,6 +11,8 @@ from kvpoll.reports.pages.presets import SCENARIOS, groups
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE
 
+COVERS: Final = "A cell covers the invariants that its scenario exercises; its command lists them."
+
 LEAK: Final = "R1"
 WHY_PAGES_LEAK: Final = (
     "**pages that were granted to a writer cannot be reclaimed without a fence.** Nothing proves "
@@ -35,7 +37,7 @@ def adapters(results: Sequence[Result]) -> Iterator[str]:
         else:
             rows.append([f"{scenario} (simulated)", *map(_run, cells)])
     yield "## The reference with each adapter's settings\n"
-    yield "Each cell covers all invariants, and gives the number of states. To repeat one, run"
+    yield f"{COVERS} It also gives the number of states. To repeat one, run"
     yield "`kvpoll explore SCENARIO --adapter NAME --states N` with a larger N.\n"
     yield from compact_table(["scenario", *titles.values()], rows)
 
@@ -56,10 +58,7 @@ def transports(results: Sequence[Result]) -> Iterator[str]:
         if any(cell and LEAK in cell["broken"] for cell in cells):
             leaking.append(group)
     yield "## The reference on each transport\n"
-    yield (
-        "Each cell covers all invariants. To repeat one, copy the scenario, "
-        "set `transport` under `[topology]`, and"
-    )
+    yield (f"{COVERS} To repeat one, copy the scenario, set `transport` under `[topology]`, and")
     yield "run `kvpoll explore` on the copy.\n"
     yield from compact_table(["transport", *SCENARIOS], rows)
     for group in leaking:
@@ -71,6 +70,8 @@ def _exploration(result: Result | None) -> str:
         return "-"
     if result["broken"]:
         return ", ".join(f"**{name}** in {steps} steps" for name, steps in result["broken"].items())
+    if result["not_played"]:
+        return ", ".join(f"**{name}** not replayed" for name in result["not_played"])
     return "holds" if result["whole"] else "holds so far"
 
 

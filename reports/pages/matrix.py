@@ -30,8 +30,8 @@ from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_avai
 from kvpoll.sim.inputs.topology import TRANSPORTS, WITHOUT_AGENTS
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
-from kvpoll.spec.trace import Event, Requested, Stalled, Stepped, Surveyed
 
 STATES: Final = 4_000
 """The default state limit of an exploration. It is low because violations show early."""
@@ -48,25 +48,13 @@ MAIN: Final = "main"
 """The one bundled scenario that the matrix leaves out."""
 
 
-class Occasion(NamedTuple):
-    """The event that a run needs for an invariant to be checked."""
-
-    description: str
-    matches: Callable[[Event], bool]
-
-
 CLOCKED: Final = {
-    "L5": Occasion("an idle node is looked at", lambda event: type(event) is Surveyed),
-    "L6": Occasion("a scheduler waits", lambda event: type(event) is Stalled),
-    "L7": Occasion(
-        "a deadline passes",
-        lambda event: type(event) is Stepped and event.fact == "DeadlineReached",
-    ),
-    "R3": Occasion(
-        "a request is repeated", lambda event: type(event) is Requested and event.repeat > 0
-    ),
+    "L5": "an idle node is looked at",
+    "L6": "a scheduler waits",
+    "L7": "a deadline passes",
+    "R3": "a request is repeated",
 }
-"""The invariants that need a clock, so that only runs check them."""
+"""The invariants that need a clock, so that only runs check them, and what such a run needs."""
 
 
 class Task(NamedTuple):
@@ -121,12 +109,14 @@ class Matrix(TypedDict):
 
     * code: a digest of the code that has computed it.
     * spec: the digest of each profile.
+    * invariants: those that this code had. A result lists only the ones that it has not checked.
     * seconds, jobs: how long it has taken, in how many processes.
     * left: how many batches are not done yet.
     """
 
     code: str
     spec: dict[str, str]
+    invariants: list[str]
     seconds: int
     jobs: int
     left: int
@@ -252,12 +242,10 @@ def _limits_of(task: Task, states: int) -> Limits:
 
 
 def _simulate(protocol: Protocol, scenario: Scenario, profile: Profile) -> Result:
-    events: list[Any] = []
-    run = Run(protocol, scenario, profile, faults=scenario.schedule(0), collect=events)
-    violations = run().violations
+    outcome = Run(protocol, scenario, profile, faults=scenario.schedule(0))()
     return Result(
-        broken={name: round(violated.t, 3) for name, violated in violations.items()},
-        judged=[name for name, occasion in CLOCKED.items() if any(map(occasion.matches, events))],
+        broken={name: round(violated.t, 3) for name, violated in outcome.violations.items()},
+        judged=[name for name in CLOCKED if outcome.coverage[name].checked],
     )
 
 
@@ -306,7 +294,15 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> Matrix:
     """
     path = folder / "matrix.json"
     digests = profile_digests(load())
-    matrix = Matrix(code=_code_digest(), spec=digests, seconds=0, jobs=jobs, left=0, found=[])
+    matrix = Matrix(
+        code=_code_digest(),
+        spec=digests,
+        invariants=list(INVARIANTS),
+        seconds=0,
+        jobs=jobs,
+        left=0,
+        found=[],
+    )
     former = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if former.get("code") == matrix["code"]:
         matrix["seconds"] = former["seconds"]

@@ -19,6 +19,7 @@ from kvpoll.reports.pages import matrix
 from kvpoll.reports.pages.matrix import Task
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import load
 
 REPORTS = Path(matrix.__file__).parents[1]
@@ -156,7 +157,14 @@ def test_the_page_shows_each_adapter() -> None:
         for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))
     ]
     page = matrix_page.page(
-        {"spec": {"reference": ""}, "found": found, "seconds": 1, "jobs": 1, "left": 0}
+        {
+            "spec": {"reference": ""},
+            "invariants": list(INVARIANTS),
+            "found": found,
+            "seconds": 1,
+            "jobs": 1,
+            "left": 0,
+        }
     )
     assert len({each["states"] for each in found[:3]}) == 3
     assert "| | reference | as vLLM | as SGLang |" in page
@@ -177,3 +185,18 @@ def test_a_change_of_anything_that_a_cell_runs_makes_the_matrix_stale_for_a_rele
     assert root / "statemachine/prefill/sender.py" in own
     for file in own:
         assert any(file.is_relative_to(root / watched) for watched in rule["files"]), file
+
+
+def test_the_page_does_not_say_that_an_invariant_holds_which_never_ran() -> None:
+    older = COMMITTED | {"invariants": [code for code in INVARIANTS if code != "S12"]}
+    [row] = [line for line in matrix_page.page(older).splitlines() if line.startswith("| S12")]
+    assert "holds" not in row
+
+
+def test_the_page_does_not_say_holds_for_a_violation_that_did_not_replay() -> None:
+    result = RESULTS[Task("explored", "drain", "reference")] | {"not_played": ["S12"]}
+    page = matrix_page.page(COMMITTED | {"found": [result]})
+    [row] = [line for line in page.splitlines() if line.startswith("| S12")]
+    assert "**not replayed**" in row
+    assert "holds" not in row
+    assert "not replayed (" in page
