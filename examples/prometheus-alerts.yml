@@ -23,6 +23,14 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has fallen back to {{ $labels.way }}; paths in its health has the reason"
 
+      # One broken pair in a large fleet stays below the share of KvpollTransfersFailing.
+      - alert: KvpollPeerFailing
+        expr: kvpoll_peer_failures > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Every request of {{ $labels.node }} with {{ $labels.peer }} fails; failing_peers in its health has the cause"
+
       # With vLLM's recompute policy, clients get right answers while every transfer fails.
       - alert: KvpollTransfersFailing
         expr: |

@@ -80,6 +80,11 @@ DRAINING: Final = "endpoint_draining"
 AMBIGUOUS: Final = "room_ambiguous"
 """The cause of a request whose KV may be another request's, if it has no digest to check that."""
 
+FAILING_PEER: Final = "failing_peer:"
+"""A decode rank traces this mark, followed by a prefill engine, with each failure while its health
+report names that engine.
+"""
+
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success",
     "Status Failed", "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus",

@@ -99,6 +99,14 @@ def reports_healthy(
     return process_alive and (_is_alive(profile) or (registered and loops_running))
 
 
+def names_failing_peers(profile: Profile) -> bool:
+    """Return whether decode's health report names a prefill with which every request fails.
+
+    A profile with defects or hooks stands for another connector, which has no such report.
+    """
+    return not profile.defects and not _is_alive(profile)
+
+
 def register_delay(profile: Profile, attempt: int, exhausted: bool) -> tuple[float, float, float]:
     """Return the pause after a failed registration: seconds, and the range of its jitter factor.
 

@@ -16,10 +16,19 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from itertools import count, pairwise
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 Pages = Sequence[int]
 """Page numbers come as a tuple or a ``CompactPages``. The ranks never iterate over a long list."""
+
+
+class PageSet(Protocol):
+    """Holds page numbers like a ``set``. A host may supply a faster one for long lists."""
+
+    def isdisjoint(self, pages: Pages, /) -> bool: ...
+    def update(self, pages: Pages, /) -> None: ...
+    def difference_update(self, pages: Pages, /) -> None: ...
+    def __contains__(self, page: int, /) -> bool: ...
 
 
 class CompactPages(Sequence[int]):

@@ -68,6 +68,9 @@ OWN_CAUSES: Final = frozenset(
 Any other text of an engine is counted as "aborted".
 """
 
+PEERS_MAX: Final = 64
+"""Most failing peers that get a label of their own. Further ones are counted as "other"."""
+
 LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
 
@@ -139,6 +142,7 @@ class EndpointMetrics(Collector):
         self._outcomes = Counter(ok=0)
         self.uncompared = Counter[str]()
         self._causes: set[str] = set()
+        self._peer_labels = {"other"}
         self.latencies_ms = deque[float](maxlen=LATENCIES_MAX)
 
     @cached_property
@@ -201,7 +205,8 @@ class EndpointMetrics(Collector):
         )
         if not with_gauges:
             return
-        for name, help_text, value in self._gauges(self._endpoint.last_status()):
+        status = self._endpoint.last_status()
+        for name, help_text, value in self._gauges(status):
             yield OwnMetric(
                 kind="gauge", name=name, help_text=help_text, label="", values={"": value}
             )
@@ -227,6 +232,26 @@ class EndpointMetrics(Collector):
             help_text="Prefill ranks by the way that their KV arrives over NIXL or Mooncake.",
             label="way",
             values={way: ways.count(way) for way in WAYS},
+        )
+        yield self._peer_failures(status)
+
+    def _peer_failures(self, status: health.Status) -> OwnMetric:
+        """Return the streaks of the failing peers.
+
+        One that has recovered stays at 0, because an engine's copy of a series is never removed.
+        """
+        failures = dict.fromkeys(self._peer_labels.copy(), 0)
+        for engine, streak in status.failing_peers.items():
+            if len(self._peer_labels) <= PEERS_MAX:
+                self._peer_labels.add(engine)
+            label = engine if engine in self._peer_labels else "other"
+            failures[label] = failures.get(label, 0) + streak.failures
+        return OwnMetric(
+            kind="gauge",
+            name="kvpoll_peer_failures",
+            help_text="Requests that failed in a row with a prefill engine with which all fail.",
+            label="peer",
+            values=failures,
         )
 
     def _gauges(self, status: health.Status) -> Iterator[tuple[str, str, float]]:

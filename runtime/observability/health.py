@@ -10,6 +10,7 @@ from kvpoll.runtime.system.open_files import can_open_file
 from kvpoll.runtime.transports.capabilities import PathTaken
 from kvpoll.spec import RELEASE
 from kvpoll.spec.trace import Pair
+from kvpoll.statemachine.decode.failing_peers import Streak
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import engine_of
@@ -46,6 +47,7 @@ class Status(NamedTuple):
     obstacles: tuple[str, ...] = ()
     lost_rows: int = 0
     paths: Mapping[str, PathTaken] = {}
+    failing_peers: Mapping[str, Streak] = {}
 
 
 def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
@@ -86,6 +88,7 @@ def measure(host: Host) -> Status:
         state=rank.registrar.state.lower() if isinstance(rank, Sender) else "serving",
         used_up=(),
         peer_versions={},
+        failing_peers=rank.failing_peers.named() if isinstance(rank, Receiver) else {},
         **counts(host),
     )
 
@@ -141,6 +144,16 @@ class WaitingFor(TypedDict):
     pages: int
 
 
+class FailingPeer(TypedDict):
+    """A prefill engine with which every request fails: how many have in a row, and the last one's
+    cause.
+    """
+
+    engine: str
+    failures: int
+    cause: str
+
+
 class Health(TypedDict):
     """The result of ``Endpoint.health``: a dictionary that can be sent as JSON."""
 
@@ -186,6 +199,10 @@ class Health(TypedDict):
     """On decode, by part of the weights: how many transfers were refused because it could not be
     compared.
     """
+    failing_peers: list[FailingPeer]
+    """On decode, the prefill engines with which every request has failed for 10 seconds or more.
+    They do not affect ``ok``.
+    """
 
 
 def report(status: Status, uncompared: dict[str, int] | None = None) -> Health:
@@ -218,4 +235,8 @@ def report(status: Status, uncompared: dict[str, int] | None = None) -> Health:
         "peer_versions": dict(status.peer_versions),
         "paths": dict(status.paths),
         "uncompared_weights": dict(uncompared or {}),
+        "failing_peers": [
+            {"engine": engine, "failures": streak.failures, "cause": streak.cause}
+            for engine, streak in sorted(status.failing_peers.items())
+        ],
     }

@@ -165,7 +165,7 @@ def are_distinct(pages: Pages) -> bool:
 
 
 class PageMask:
-    """A set of the pages of one pool, with one byte for each (``receiver.PageSet``)."""
+    """A set of the pages of one pool, with one byte for each (``groups.PageSet``)."""
 
     def __init__(self, count: int) -> None:
         self._array = np.zeros(count, np.uint8)

@@ -352,5 +352,31 @@ peer = "R"
 at_s = 0.5
 for_s = 199
 """,
+    "a wide prefill is briefly cut off": ONE + """
+[topology.prefill]
+tp = 8
+pp = 3
+[[fault]]
+kind = "message_drop"
+target = "P0"
+trigger = { event = "Reserved", node = "D0" }
+for_s = 0.05
+""",
+    "decode can allocate nothing": """
+[workload]
+kind = "requests"
+requests = [
+  { at_s = 1, input_tokens = 512, output_tokens = 2 },
+  { at_s = 5, input_tokens = 512, output_tokens = 2 },
+  { at_s = 9, input_tokens = 512, output_tokens = 2 },
+  { at_s = 13, input_tokens = 512, output_tokens = 2 },
+  { at_s = 17, input_tokens = 512, output_tokens = 2 },
+]
+[[fault]]
+kind = "allocation_failure"
+target = "D0"
+at_s = 0.5
+count = 5
+""",
 }  # fmt: skip
 """The text of each scenario, by its title. One without a [timing] has faults for 20 s."""

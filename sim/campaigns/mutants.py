@@ -29,9 +29,10 @@ from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import Stream, Violated
 from kvpoll.statemachine import decisions, groups
-from kvpoll.statemachine.decode import finder, receipts
+from kvpoll.statemachine.decode import finder, receipts, repeats
 from kvpoll.statemachine.decode.backoff import Backoff
 from kvpoll.statemachine.decode.endings import DecodeEndings
+from kvpoll.statemachine.decode.failing_peers import FailingPeers
 from kvpoll.statemachine.decode.finder import Finder
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.hosting import serials
@@ -450,7 +451,7 @@ MUTANTS: Final = [
         invariant="R1",
         description="nothing is sent again after Success",
         scenario="the metadata for a rank that writes nothing is lost",
-        target=Target(Receiver, "_remind_dummies"),
+        target=Target(repeats, "remind_dummies"),
         replacement=bugs.do_nothing,
     ),
     Mutant(
@@ -496,6 +497,13 @@ MUTANTS: Final = [
         replacement=bugs.ask_at_once,
     ),
     Mutant(
+        invariant="R3",
+        description="the repair of one link goes to every rank of the group",
+        scenario="a wide prefill is briefly cut off",
+        target=Target(repeats, "skipped"),
+        replacement=bugs.skip_nobody,
+    ),
+    Mutant(
         invariant="O1",
         description="a request that leaves a queue is still counted",
         scenario="one request",
@@ -508,5 +516,12 @@ MUTANTS: Final = [
         scenario="the bootstrap server is late",
         target=Target(engines, "reports_healthy"),
         replacement=bugs.always,
+    ),
+    Mutant(
+        invariant="O2",
+        description="health does not name a prefill whose requests all fail",
+        scenario="decode can allocate nothing",
+        target=Target(FailingPeers, "failed"),
+        replacement=bugs.do_nothing,
     ),
 ]

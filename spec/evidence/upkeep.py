@@ -86,6 +86,17 @@ class TooManyRetries(Evidence, frozen=True):
     server: str
 
 
+class MessageStorm(Evidence, frozen=True):
+    """A node keeps sending control messages about one request."""
+
+    TEXT = (
+        "more than {most:g} messages to {to} about one request within a second, the last {message}"
+    )
+    most: float
+    to: str
+    message: str
+
+
 # -- O1 metric-truth, O2 health-truth
 
 
@@ -156,6 +167,18 @@ class FalselyHealthy(Evidence, frozen=True):
     TEXT = "says it is healthy, but no request can finish on it: {reason}"
     PLAIN = "the health check passes, but no request can finish on it: {reason}"
     reason: Evidence
+
+
+class UnreportedPeer(Evidence, frozen=True):
+    """A decode fails every request of a healthy prefill, and its health does not show it."""
+
+    TEXT = (
+        "has failed {count} requests of {prefill} in a row, the last with {cause}, and its health "
+        "report does not name that peer"
+    )
+    count: int
+    prefill: str
+    cause: str
 
 
 class FalselyReady(Evidence, frozen=True):

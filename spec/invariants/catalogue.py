@@ -8,7 +8,7 @@ from typing import Final, Literal
 from kvpoll.spec.invariants.cycles import NoCycle
 from kvpoll.spec.invariants.disconnect import ClientLeaves
 from kvpoll.spec.invariants.isolation import Isolated, Served
-from kvpoll.spec.invariants.leak import BoundedMaps, QuiesceZero, RetryBudget
+from kvpoll.spec.invariants.leak import BoundedMaps, QuiesceZero
 from kvpoll.spec.invariants.liveness import (
     BoundedEnd,
     HonestTimer,
@@ -22,6 +22,7 @@ from kvpoll.spec.invariants.observability import HealthTruth, MetricTruth
 from kvpoll.spec.invariants.progress import NoStall
 from kvpoll.spec.invariants.propagate import Propagate
 from kvpoll.spec.invariants.ranks import RankAgreement, RightPeer
+from kvpoll.spec.invariants.rates import RetryBudget
 from kvpoll.spec.invariants.result import Containment, TruthfulResult
 from kvpoll.spec.invariants.retries import RoomRecovers
 from kvpoll.spec.invariants.rooms import Generation, NoResurrection, RoomUnique, StickyTerminal
@@ -273,7 +274,8 @@ _BUILT_IN: Final = (
         name="retry-budget",
         klass="leak",
         monitor=RetryBudget,
-        sentence="Repeated control-plane requests stay under a stated rate in every fault.",
+        sentence="Repeated HTTP requests, and the control messages about one request, "
+        "stay under a stated rate in every fault.",
     ),
     Invariant(
         id="O1",
@@ -287,7 +289,8 @@ _BUILT_IN: Final = (
         name="health-truth",
         klass="observability",
         monitor=HealthTruth,
-        sentence="The health check does not report OK while no request can finish.",
+        sentence="The health check does not report OK while no request can finish, "
+        "and names a healthy prefill whose requests all fail.",
     ),
 )
 

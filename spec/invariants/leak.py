@@ -1,8 +1,8 @@
-"""Checks for leaks: R1 quiesce-zero, R2 bounded-maps, R3 retry-budget."""
+"""Checks for leaks: R1 quiesce-zero, R2 bounded-maps."""
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
@@ -13,16 +13,12 @@ from kvpoll.spec.invariants.monitor import (
     OPENING,
     Cut,
     Kind,
-    Monitor,
     Recent,
     TimedMonitor,
     with_servers,
 )
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
-
-WINDOW_S: Final = 1.0 - 1e-9
-"""The window is half open, so two requests exactly a second apart are in different windows."""
 
 CROSSING_S: Final = 0.1
 """Longest time in which the router's cancellation may cross prefill's answer."""
@@ -40,9 +36,14 @@ class _Holding:
     failed_in_lookup: decode failed the request before it had found prefill.
     may_miss_end: a rank may never learn that the request has ended.
     is_unclaimed: under the pull protocol, prefill holds a lease that decode has not acted on.
+    admitted_t: when it was admitted, if the run has a clock.
+    may_need_fence: a write has failed or prefill is lost, so bytes may still be under way.
+    was_fence_blocked: at the last check, an older request kept decode from fencing.
     """
 
     __slots__ = (
+        "admitted_t",
+        "decode",
         "due",
         "failed_in_lookup",
         "holders",
@@ -50,12 +51,18 @@ class _Holding:
         "is_unclaimed",
         "keeps",
         "may_miss_end",
+        "may_need_fence",
         "ranks",
         "since",
+        "was_fence_blocked",
         "writes",
     )
 
-    def __init__(self, event: trace.Admitted) -> None:
+    def __init__(self, event: trace.Admitted, has_clock: bool) -> None:
+        self.admitted_t = event.t if has_clock else 0.0
+        self.may_need_fence = False
+        self.was_fence_blocked = False
+        self.decode = event.decode
         self.ranks = (*event.prefill, *event.decode)
         self.keeps = event.decode
         self.holders: set[str] = set()
@@ -86,6 +93,9 @@ class QuiesceZero(PatientMonitor):
     name it to prefill. Under the pull protocol, only the lease's expiry frees them if a message
     about it is lost, or if the request ends between prefill's answer and its arrival at decode.
 
+    After a failed write or the loss of prefill, decode may need a fence, which must not cut off the
+    older requests that have pages on the same rank. The clock starts again after their answers.
+
     A write counts for the request whose pages it fills, and for the one whose pages it reads.
     Without attempt numbers these can be two requests with one room.
     """
@@ -100,7 +110,7 @@ class QuiesceZero(PatientMonitor):
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._tally.count(event.pair)
-        holding = _Holding(event)
+        holding = _Holding(event, self.bounds.has_clock)
         if self._faults or self._down:
             holding.is_hindered = self.is_hindered(holding.needs)
             holding.may_miss_end = not self._down.isdisjoint(holding.ranks)
@@ -186,6 +196,8 @@ class QuiesceZero(PatientMonitor):
         for pair in pairs:
             if holding := self._holdings.get(pair):
                 holding.writes -= 1
+                if not event.ok and self.bounds.has_clock:
+                    holding.may_need_fence = True
                 if holding.due is not None:
                     self._restart_clock(event.t, pair, holding)
 
@@ -220,6 +232,8 @@ class QuiesceZero(PatientMonitor):
             return
         if not event.ok:
             holding.keeps = ()
+            if self.bounds.has_clock and str(event.cause).startswith("prefill_lost"):
+                holding.may_need_fence = True
         if event.ok and holding.holders.issubset(holding.keeps):
             del self._holdings[event.pair]
         else:
@@ -242,6 +256,10 @@ class QuiesceZero(PatientMonitor):
             self._tally.relax("leg_repeated", pair)
             del self._holdings[pair]
             return
+        if late and holding.may_need_fence and self._awaits_fence(deadline, holding):
+            self._tally.relax("fence_waits", pair)
+            holding.due = self.allow(deadline, pair)
+            return
         needs_timeout = holding.may_miss_end or holding.is_unclaimed
         bound_s = self.bounds.end_s if needs_timeout else self.bounds.stall_s
         if late and deadline < holding.since + bound_s:
@@ -251,6 +269,21 @@ class QuiesceZero(PatientMonitor):
         del self._holdings[pair]
         for node in late:
             self.violate(deadline, node, pair, upkeep.PagesHeld(bound_s))
+
+    def _awaits_fence(self, t: float, holding: _Holding) -> bool:
+        """Return whether an older request has lately kept decode from fencing these pages."""
+        if t > holding.since + self.bounds.limit_s:
+            return False
+        ranks = holding.holders.intersection(holding.decode)
+        if ranks != holding.holders:
+            return False
+        is_blocked = any(
+            other.due is None and other.admitted_t <= holding.since and other.holders & ranks
+            for other in self._holdings.values()
+        )
+        was_blocked = holding.was_fence_blocked
+        holding.was_fence_blocked = is_blocked
+        return is_blocked or was_blocked
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
         left = [upkeep.Entries(name, entries) for name, entries in event.tables if entries]
@@ -322,30 +355,3 @@ class BoundedMaps(TimedMonitor):
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         self._ownerless.pop(event.node, None)
-
-
-class RetryBudget(Monitor):
-    """R3. In any second, a node sends one server at most ``repeats_per_s`` Requested events with
-    repeat > 0. Every registration of a rank counts too, because a healthy one registers once.
-    """
-
-    invariant = "R3"
-
-    def begin(self) -> None:
-        one_too_many = int(self.bounds.repeats_per_s) + 1
-        self._times: defaultdict[tuple[str, str], deque[float]] = defaultdict(
-            lambda: deque(maxlen=one_too_many)
-        )
-
-    def on_requested(self, event: trace.Requested) -> None:
-        if event.repeat > 0:
-            self._tally.count(event.node)
-        elif event.route != "PUT /route":
-            return
-        times = self._times[event.node, event.server]
-        times.append(event.t)
-        if len(times) == times.maxlen and event.t - times[0] < WINDOW_S:
-            evidence = upkeep.TooManyRetries(
-                len(times), self.bounds.repeats_per_s, event.route, event.server
-            )
-            self.violate(event.t, event.node, None, evidence)

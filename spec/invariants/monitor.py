@@ -83,7 +83,8 @@ class Bounds(NamedTuple):
     propagate_s: until a failure has reached the other side (L2), or a wrong peer is detected (S6).
     recover_s: until a request admitted after the faults has succeeded (L4).
     step_s: the longest wait of one scheduler step (L6).
-    repeats_per_s: the most repeated HTTP requests of one node to one server in any second (R3).
+    repeats_per_s: the most repeated HTTP requests of one node to one server in any second, and
+        the most messages of one node to another about one request (R3).
     ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist without being
         opened (R2).
     limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
@@ -103,6 +104,8 @@ class Bounds(NamedTuple):
         leg (L2).
     is_real: real processes wrote the trace. A writer traces a landing only when it learns of it
         (S1), and a killed rank may lose its last events (S9).
+    failing_s: how long a decode may fail every request of a prefill without reporting it (O2). 0
+        sets no limit: the explorer's ranks forget what they would report.
     """
 
     end_s: float
@@ -122,6 +125,7 @@ class Bounds(NamedTuple):
     isolates: bool = True
     failover_s: float = 0.0
     is_real: bool = False
+    failing_s: float = 15.0
 
 
 class Cut(NamedTuple):

@@ -9,7 +9,8 @@ from typing import Final
 from kvpoll.spec import trace
 from kvpoll.spec.evidence import upkeep
 from kvpoll.spec.evidence.rendering import Evidence
-from kvpoll.spec.invariants.monitor import Monitor, OutageMonitor, TimedMonitor
+from kvpoll.spec.invariants.failing_pairs import FailingPairs
+from kvpoll.spec.invariants.monitor import Monitor, TimedMonitor
 from kvpoll.spec.invariants.ranks import Meetings
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
@@ -61,7 +62,7 @@ class MetricTruth(Monitor):
         self._queues.pop(event.node, None)
 
 
-class HealthTruth(OutageMonitor, TimedMonitor):
+class HealthTruth(FailingPairs, TimedMonitor):
     """O2. An engine stops reporting healthy within ``propagate_s`` of evidence that no request can
     finish on it.
 
@@ -70,6 +71,8 @@ class HealthTruth(OutageMonitor, TimedMonitor):
     registered since. It is also a violation if a bootstrap server answers as if all ranks were
     registered but does not know one (404). An engine with a paused rank cannot report, and gets
     ``propagate_s`` again when it resumes.
+
+    ``FailingPairs`` adds the case in which only the requests of one prefill engine cannot finish.
     """
 
     invariant = "O2"
@@ -95,6 +98,12 @@ class HealthTruth(OutageMonitor, TimedMonitor):
         """
         reports = self._reports.get(engine, {})
         return bool(reports) and all(reports.values())
+
+    def seem_healthy(self, prefill: str, decode: str) -> bool:
+        # A decode that is ready from its start has reported no change.
+        is_decode_healthy = all(self._reports.get(decode, {}).values())
+        is_broken = prefill in self._broken or decode in self._broken
+        return self._is_healthy(prefill) and is_decode_healthy and not is_broken
 
     def _report_false_health(self, t: float, engine: str) -> None:
         _, reason = self._broken[engine]

@@ -8,11 +8,12 @@ from typing import NamedTuple, Protocol
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.backoff import Backoff
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
+from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.endings import OPEN, EndingGuards, Endings
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.messages import Abort
-from kvpoll.statemachine.ranks.rank import LIVE, Rank
+from kvpoll.statemachine.ranks.rank import LIVE, Rank, Repair
 
 
 class End(NamedTuple):
@@ -99,11 +100,6 @@ class DecodeEndings(Endings):
             self.ends[own] = end._replace(answered=end.answered | 1 << index)
             self.step("PrefillAnswered", own)
 
-    def may_have_deleted(self, own: Incarnation, index: int) -> bool:
-        """Return whether this prefill rank has answered, and the room is only kept for others."""
-        end = self.ends.get(own, End())
-        return end.age_s > 0 and bool(end.answered & 1 << index)
-
     def expire_tombstone(self, own: Incarnation) -> bool:
         """Record that a tombstone has expired, and return whether its room must stay."""
         end = self.ends.get(own)
@@ -126,6 +122,11 @@ class DecodeEndings(Endings):
             self.step_requests("HoldDrain", "DrainChecked", own) for own in list(self.states)
         )
 
+    def step_repair(self, fact: str, repair: Repair, room: Room) -> None:
+        """Apply a fact about one peer. Only that peer gets what is sent again."""
+        for action in self._take(fact, room.incarnation):
+            self._act(action, room.incarnation, repair)
+
     def _keep_alive_due(self, own: Incarnation) -> None:
         self.step("KeepAliveDue", own)
 
@@ -144,7 +145,7 @@ class DecodeEndings(Endings):
     def _guards(self, own: Incarnation) -> DecodeEndingGuards:
         return DecodeEndingGuards(self, own)
 
-    def _act(self, action: str, own: Incarnation) -> None:
+    def _act(self, action: str, own: Incarnation, repair: Repair | None = None) -> None:
         rank = self.rank
         if action == "ScheduleKeepAlive":
             self.backoff.schedule(own)
@@ -157,10 +158,10 @@ class DecodeEndings(Endings):
             delay_s = rank.host.profile.number("reuse_wait_s") / 2
             rank.host.later(delay_s, self._confirm_retry, own)
         elif action == "Repeat":
-            rank.deliver("LinkRestored", own)
+            rank.deliver("LinkRestored", own, trigger=repair)
         elif action == "NotifySuccessor":
             rank.host.mark(rank.node, "successor_told")
-            rank.deliver("LinkRestored", own)
+            rank.deliver("LinkRestored", own, trigger=repair)
         elif action == "AbortRejected":
             rank.host.mark(rank.node, "rival_aborted")
             for route in self.rejected.get(own.room, {}).get(own, ()):

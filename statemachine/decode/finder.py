@@ -367,8 +367,13 @@ class Finder:
 
     # -- endpoints
 
-    def _fetch(self, entry: Entry, dp: int | None, failures: int = 0) -> None:
-        """Ask for the first endpoint that is missing, or finish the lookup if none is."""
+    def _fetch(
+        self, entry: Entry, dp: int | None, failures: int = 0, is_retry: bool = False
+    ) -> None:
+        """Ask for the first endpoint that is missing, or finish the lookup if none is.
+
+        failures: the lookup's failed queries, for whichever rank. is_retry: the last one was one.
+        """
         if not self._renew_lookup(entry) or self.rank.stopped or dp is None:
             return
         engine = entry.engine
@@ -379,7 +384,7 @@ class Finder:
             targets = contacts(engine, sizes, dp, mapping)
             missing = next((node for node in targets if node not in known), None)
             if missing is not None:
-                self._ask_endpoint(entry, missing, dp, failures)
+                self._ask_endpoint(entry, missing, dp, failures, is_retry)
                 return
             peers = [
                 self._route(bit, node, known[node], mapping, sizes) for node, bit in targets.items()
@@ -418,14 +423,16 @@ class Finder:
         gaps = [unwritten_layers(required, layers) for layers in stages.values()]
         return next(filter(None, gaps), None)
 
-    def _ask_endpoint(self, entry: Entry, node: str, dp: int, failures: int) -> None:
+    def _ask_endpoint(
+        self, entry: Entry, node: str, dp: int, failures: int, is_retry: bool
+    ) -> None:
         query = (node, None if asks_together(self.host.profile) else entry)
         if query in self._fetching:
             self._fetching[query][entry] = (dp, failures)
             return
         self._fetching[query] = {entry: (dp, failures)}
         answered = partial(self._endpoint_answered, entry.engine, query)
-        self._request(entry.engine, "GET /route", node, failures, answered)
+        self._request(entry.engine, "GET /route", node, failures if is_retry else 0, answered)
 
     def _endpoint_answered(
         self, engine: str, query: EndpointQuery, status: int | str, body: Any
@@ -445,7 +452,7 @@ class Finder:
         if may_use(self.host.profile, standing == "usable"):
             self._endpoints.setdefault(engine, {})[node] = listing.epoch
             self._found.pop(engine, None)
-            self._go_on(query)
+            self._go_on(query, is_retry=False)
             return
 
         self.host.mark(self.rank.node, "stale_route_refused")
@@ -489,10 +496,12 @@ class Finder:
         else:
             del self._fetching[query]
 
-    def _go_on(self, query: EndpointQuery) -> None:
+    def _go_on(self, query: EndpointQuery, is_retry: bool = True) -> None:
         """Continue the lookups that waited for this endpoint, in the order of their arrival."""
         waiting = self._fetching.pop(query)
-        self.rank.timers.spread(lambda entry: self._fetch(entry, *waiting[entry]), list(waiting))
+        self.rank.timers.spread(
+            lambda entry: self._fetch(entry, *waiting[entry], is_retry), list(waiting)
+        )
 
     def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], layer_error: str | None) -> None:
         """Deliver the routes to the request's room, or to the owner if it was rejected."""

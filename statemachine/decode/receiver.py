@@ -1,8 +1,8 @@
 """Runs the protocol on decode: it finds routes, publishes pages, aborts, and frees pages.
 
 Its parts have one job each: ``finder`` (lookups), ``identity`` (which request a message is about),
-``receipts`` (whose KV has arrived), ``endings`` (who must still learn of a request's end) and
-``successors`` (the search for a restarted prefill).
+``receipts`` (whose KV has arrived), ``endings`` (who must still learn of a request's end),
+``successors`` (the search for a restarted prefill) and ``failing_peers`` (for the health report).
 """
 
 from __future__ import annotations
@@ -11,18 +11,19 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from operator import attrgetter
-from typing import ClassVar, Final, Protocol, get_args
+from typing import ClassVar, Final, get_args
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.timers import TIMERS, limiting
 from kvpoll.spec.trace import Addressed, Fenced, Pair
 from kvpoll.spec.vocabulary import DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
-from kvpoll.statemachine.decode import identity, receipts
+from kvpoll.statemachine.decode import identity, receipts, repeats
 from kvpoll.statemachine.decode.endings import DecodeEndings
+from kvpoll.statemachine.decode.failing_peers import FailingPeers
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
 from kvpoll.statemachine.decode.successors import Successors
-from kvpoll.statemachine.groups import Pages
+from kvpoll.statemachine.groups import Pages, PageSet
 from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
@@ -47,7 +48,7 @@ from kvpoll.statemachine.ranks.messages import (
 )
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN
-from kvpoll.statemachine.ranks.rank import LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import LIVE, Rank, Repair, Trigger
 
 IS_DUMMY: Final = attrgetter("dummy")
 
@@ -63,15 +64,6 @@ FAILED_MAX: Final = 1 << 16
 
 IDLE_CHECK_S: Final = 0.001
 """Polling interval for pages that are published once the device is done with them."""
-
-
-class PageSet(Protocol):
-    """Holds page numbers like a ``set``. A host may supply a faster one for long lists."""
-
-    def isdisjoint(self, pages: Pages, /) -> bool: ...
-    def update(self, pages: Pages, /) -> None: ...
-    def difference_update(self, pages: Pages, /) -> None: ...
-    def __contains__(self, page: int, /) -> bool: ...
 
 
 class Receiver(Rank):
@@ -107,6 +99,7 @@ class Receiver(Rank):
         self.endings = DecodeEndings(self, self)
         self.finder = Finder(self, self.endings, self._found)
         self.successors = Successors(self, self.endings)
+        self.failing_peers = FailingPeers(self)
         self._taken: PageSet = set[int]() if taken is None else taken  # all pages in ``held``
         self._fences = fences(host.profile)
         self.failed: dict[Incarnation, int] = {}
@@ -408,9 +401,10 @@ class Receiver(Rank):
 
     def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
         if action == "NotifyPrefill":
-            self.notify_prefill(own, is_repeat=trigger == "overdue")
+            skip = repeats.skipped(self._routes_of(own), trigger)
+            self.notify_prefill(own, trigger == "overdue", skip)
         elif action == "SendMetadata":
-            self.send_metadata(own)
+            self.send_metadata(own, repeats.skipped(self._routes_of(own), trigger))
         elif action == "QuarantinePages":
             self.host.mark(self.node, "pages_quarantined")
             self._reclaim(own)
@@ -438,12 +432,16 @@ class Receiver(Rank):
         self.client.polled(own.pair, poll, cause)
         if self.endings.rejected:
             self.endings.holder_changed(own.room)
-        if self.generations is not None and poll == "Success":
-            self.generations.withdraw(own)
         if poll == "Failed":
             self._failed(own)
-        elif poll == "Success" and own.pair in self.entries:
-            self.endings.ended("DecodeSucceeded", self.entries[own.pair])
+        elif poll == "Success":
+            if self.generations is not None:
+                self.generations.withdraw(own)
+            entry = self.entries.get(own.pair)
+            if entry is not None:
+                self.endings.ended("DecodeSucceeded", entry)
+                if self.failing_peers.streaks:
+                    self.failing_peers.succeeded(entry)
 
     def _failed(self, own: Incarnation) -> None:
         if self.tracks_attempts:
@@ -453,6 +451,7 @@ class Receiver(Rank):
         entry = self.entries.get(own.pair)
         if entry is not None:
             self.endings.ended("DecodeFailed", entry)
+            self.failing_peers.failed(entry)
             if entry in self.rowless:
                 pages = self.rowless.pop(entry)
                 self.client.pages_freed(own, pages, were_taken=False)
@@ -460,11 +459,14 @@ class Receiver(Rank):
                 pages, _ = self.in_use.pop(entry)
                 self.client.pages_freed(own, pages, were_taken=False)
 
-    def send_metadata(self, own: Incarnation) -> None:
-        """Action: send a request's pages to its prefill ranks. The first one fills the aux row."""
+    def send_metadata(self, own: Incarnation, skip: int = 0) -> None:
+        """Action: send a request's pages to its prefill ranks, except those in the mask ``skip``.
+
+        The first rank fills the aux row.
+        """
         room = self.rooms.get(own.room)
         if room is None or room.local.poll in ("Success", "Retired"):
-            self._remind_dummies(own)
+            repeats.remind_dummies(self, own, self._routes_of(own), skip)
             return
         entry = self.entries.get(own.pair)
         if entry is None or entry.publication is None:
@@ -476,9 +478,9 @@ class Receiver(Rank):
             generation = self.generations.expose(own)
         asks_first = self._writers_ask(own)
         # A writer that has succeeded may have deleted the room, and would take this for a new one.
-        finished = room.local.arrived if self.tracks_attempts else 0
+        skip |= room.local.arrived if self.tracks_attempts else 0
         for index, route in enumerate(self._routes_of(own)):
-            if finished & 1 << route.bit:
+            if skip & 1 << route.bit:
                 continue
             if host.wants(Addressed):
                 event = Addressed(
@@ -502,35 +504,18 @@ class Receiver(Rank):
             )
             host.send(self.node, route.node, Metadata(route.addressed(own), destination))
 
-    def _remind_dummies(self, own: Incarnation) -> None:
-        """Repeat the metadata for the prefill ranks that write nothing.
+    def notify_prefill(self, own: Incarnation, is_repeat: bool, skip: int = 0) -> None:
+        """Action: send an abort to the room's prefill ranks, except those in the mask ``skip``.
 
-        Success needs no answer from them, so theirs may have been lost. Their group would then keep
-        the KV.
+        A repeat does not go to successors.
         """
-        for route in self._routes_of(own):
-            if route.dummy and not self.peers.confirm_quiet(route.node, route.epoch):
-                destination = Destination(
-                    node=self.node,
-                    incarnation=own,
-                    bit=self.config.tp,
-                    pages=(),
-                    row=None,
-                    siblings=route.siblings,
-                    groups=self.config.groups,
-                )
-                message = Metadata(addressed=route.addressed(own), destination=destination)
-                self.host.send(self.node, route.node, message)
-
-    def notify_prefill(self, own: Incarnation, is_repeat: bool) -> None:
-        """Action: send an abort to the room's prefill ranks. A repeat does not go to successors."""
         cause = self.cause_of(own)
         for route in self._routes_of(own):
+            if skip & 1 << route.bit:
+                continue
             for epoch in self.peers.recipients(
                 route.node, route.epoch, with_successor=not is_repeat
             ):
-                if epoch == route.epoch and self.endings.may_have_deleted(own, route.bit):
-                    continue  # The abort would bring the room back (S4).
                 theirs = Incarnation(own.room, own.attempt, epoch)
                 abort = Abort(
                     addressed=theirs, bit=self.config.tp, node=self.node, sender=own, cause=cause
@@ -661,8 +646,8 @@ class Receiver(Rank):
     def is_owed(self, room: Room) -> bool:
         return room.local.cause is not None or any(map(IS_DUMMY, self.others(room)))
 
-    def repair(self, room: Room) -> None:
-        self.endings.step("LinkRestored", room.incarnation)
+    def repair(self, repair: Repair, room: Room) -> None:
+        self.endings.step_repair("LinkRestored", repair, room)
 
     def rerouted(self, name: str) -> None:
         self.finder.drop(engine_of(name))
@@ -693,7 +678,7 @@ class Receiver(Rank):
             return
         self.deliver("PeerDied", room.incarnation, _mask(lost))
         if was_live and any(self.peers.has_successor(route.node, epoch) for route in lost):
-            self.endings.step("SuccessorFound", room.incarnation)
+            self.endings.step_repair("SuccessorFound", Repair(name), room)
 
 
 def _mask(routes: Iterable[PeerRank]) -> int:

@@ -12,10 +12,10 @@ from functools import partial
 from itertools import dropwhile
 from typing import Any, NamedTuple
 
+from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.machine import Room
-from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.host import Listing, PeerInstance, engine_of
-from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.rank import Rank, Repair
 
 
 class Search(NamedTuple):
@@ -36,7 +36,7 @@ class Successors:
     checks: the silent ranks that the bootstrap server is being asked about.
     """
 
-    def __init__(self, rank: Rank, endings: Endings) -> None:
+    def __init__(self, rank: Rank, endings: DecodeEndings) -> None:
         self.rank = rank
         self._endings = endings
         self.searches: dict[str, list[Search]] = {}
@@ -60,8 +60,8 @@ class Successors:
             self.rank.host.mark(self.rank.node, "successor_listed")
             self.rank.peers.listed(node, listing)
 
-    def _found(self, room: Room) -> None:
-        self._endings.step("SuccessorFound", room.incarnation)
+    def _found(self, node: str, room: Room) -> None:
+        self._endings.step_repair("SuccessorFound", Repair(node), room)
 
     def _is_needed(self, room: Room) -> bool:
         return self._endings.step_requests("FindSuccessor", "SuccessorMissing", room.incarnation)
@@ -97,7 +97,7 @@ class Successors:
             return True
         if not rank.peers.has_successor(node, epoch):
             return not any(map(self._is_needed, rank.rooms_of(node, epoch)))
-        rank.for_rooms(node, epoch, self._found, with_owed=True)
+        rank.for_rooms(node, epoch, partial(self._found, node), with_owed=True)
         return True
 
     def _ask(self, engine: str, repeat: int) -> None:

@@ -15,6 +15,7 @@ from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Dropped
+from kvpoll.statemachine.ranks.host import is_of
 from kvpoll.statemachine.ranks.messages import Destination, WriteGrant, WriteRequest
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -87,11 +88,12 @@ class Chunks:
             entry.asked = tuple(asked)
             self.ask(entry)
 
-    def ask(self, entry: Entry) -> None:
-        """Ask for the grants that a request still lacks."""
+    def ask(self, entry: Entry, peer: str = "") -> None:
+        """Ask for the grants that a request still lacks: all, or those of one rank or engine."""
         own = entry.incarnation
         for destination in self.decodes.of(own):
-            if destination.node in (entry.asked or ()):
+            is_meant = not peer or is_of(destination.node, peer)
+            if is_meant and destination.node in (entry.asked or ()):
                 self.rank.host.send(
                     self.rank.node,
                     destination.node,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from typing import Final
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, Final
 
 from kvpoll.spec.vocabulary import AMBIGUOUS, Incarnation, Outcome
 from kvpoll.statemachine.prefill.backlog import Backlog
@@ -23,6 +23,8 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 SHED_PAGES: Final = 64
 """A longer page list is dropped when its room is over, and not kept until the tombstone expires."""
+
+Selection = Callable[[Iterable[Any]], Iterable[Any]]
 
 
 class DecodeRanks:
@@ -101,17 +103,19 @@ class DecodeRanks:
         distinct = dict.fromkeys((*self.ambiguous.get(number, ()), use))
         self.ambiguous[number] = tuple(distinct)[-USES_MAX:]
 
-    def notify(self, own: Incarnation, outcome: Outcome) -> None:
+    def notify(self, own: Incarnation, outcome: Outcome, among: Selection = iter) -> None:
         """Action: send the outcome to every decode rank that has published pages, and a failure to
         the waiters.
+
+        among: selects those that are notified, as ``Repair.select`` does. By default all are.
         """
         known = self.of(own)
-        for destination in known:
+        for destination in among(known):
             if destination.pages:
                 self._report(destination.node, destination.incarnation, outcome, own, destination)
         if outcome != "Failed":
             return
-        for node, theirs in self.waiters.get(self.rank.key(own), {}).items():
+        for node, theirs in among(self.waiters.get(self.rank.key(own), {}).items()):
             if all(destination.node != node for destination in known):
                 self._report(node, theirs, outcome, own)
 

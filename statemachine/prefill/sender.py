@@ -39,7 +39,7 @@ from kvpoll.statemachine.ranks.messages import (
     ToPrefill,
     WriteGrant,
 )
-from kvpoll.statemachine.ranks.rank import CLEARED, LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import CLEARED, LIVE, Rank, Repair, Trigger
 
 
 class Sender(Rank):
@@ -293,21 +293,21 @@ class Sender(Rank):
     # -- actions
 
     def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
-        inquiry = None if isinstance(trigger, str) else trigger
         if action == "NotifyDecode":
-            self.decodes.notify(own, outcome_of(argument))
+            among = trigger.select if type(trigger) is Repair else iter
+            self.decodes.notify(own, outcome_of(argument), among)
         elif action == "AcknowledgeAbort" and argument is None:
             self.decodes.acknowledge_all(own)
         elif action not in ("AnswerDecode", "AcknowledgeAbort", "AnswerKeepAlive"):
             super().act(action, own, argument, trigger)
-        elif inquiry is None:  # A defect can answer a fact that no message has caused.
-            return
+        elif trigger is None or isinstance(trigger, str | Repair):
+            return  # A defect can answer a fact that no message has caused.
         elif action == "AnswerDecode":
-            self.decodes.answer(own, outcome_of(argument), inquiry)
+            self.decodes.answer(own, outcome_of(argument), trigger)
         elif action == "AcknowledgeAbort":
-            self.decodes.acknowledge(inquiry.node, inquiry.sender)
+            self.decodes.acknowledge(trigger.node, trigger.sender)
         else:
-            self.host.send(self.node, inquiry.node, KeepAliveAck(inquiry.sender, self.node))
+            self.host.send(self.node, trigger.node, KeepAliveAck(trigger.sender, self.node))
 
     def release_pages(self, own: Incarnation) -> None:
         self.client.pages_freed(own, self.held.pop(own.pair, ()), were_taken=True)
@@ -358,10 +358,14 @@ class Sender(Rank):
         self.decodes.receipts.expect_copies(self.others(room))
 
     def may_get_late_messages(self, room: Room) -> bool:
-        """After a failover, other ranks of the draining replica may yet report their rejection."""
+        """Decode repeats an abort until all writers have answered, however long one of them takes.
+
+        After a failover, other ranks of the draining replica may yet report their rejection.
+        """
         uses = self.attempts.uses.get(room.incarnation.room, ())
         has_failed_over = any(use.was_rejected for use in uses)
-        return has_failed_over or super().may_get_late_messages(room)
+        was_aborted = room.local.asked != 0
+        return was_aborted or has_failed_over or super().may_get_late_messages(room)
 
     def forget_number(self, last: Incarnation) -> None:
         self.attempts.forget(last.room)
@@ -383,11 +387,11 @@ class Sender(Rank):
     def others(self, room: Room) -> Iterable[Destination]:
         return self.decodes.of(room.incarnation)
 
-    def repair(self, room: Room) -> None:
-        self.deliver("LinkRestored", room.incarnation)
+    def repair(self, repair: Repair, room: Room) -> None:
+        self.deliver("LinkRestored", room.incarnation, trigger=repair)
         entry = self.entries.get(room.incarnation.pair)
         if entry is not None and entry.asked and decisions.sends_again(self.host.profile):
-            self.chunks.ask(entry)
+            self.chunks.ask(entry, repair.peer)
 
     def suspect(self, name: str, epoch: int | None = None) -> None:
         super().suspect(name, epoch)

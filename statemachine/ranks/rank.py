@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from operator import itemgetter
-from typing import ClassVar, Final, Literal, final
+from typing import Any, ClassVar, Final, Literal, NamedTuple, final
 
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Detail, IllegalFactRaised, LoopStopped, Pair, Stepped
@@ -34,9 +34,24 @@ LIVE: Final[frozenset[Poll]] = frozenset({"Bootstrapping", "WaitingForInput", "T
 CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
 """In these polls, a new request may have the room at once."""
 
-Trigger = Inquiry | Literal["overdue"] | None
-"""Names what has caused a fact, where an action depends on it: a message that is to be answered, or
-the end of the wait for a failed request's writers.
+
+class Repair(NamedTuple):
+    """Names the rank or engine to which messages are sent again.
+
+    The ranks of a group lose their links together. If each repair went to all of them, a room's
+    messages would grow with the square of the group's size (R3).
+    """
+
+    peer: str
+
+    def select(self, records: Iterable[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+        """Return this peer's records. The first field of each is the name of a rank."""
+        return [record for record in records if is_of(record[0], self.peer)]
+
+
+Trigger = Inquiry | Repair | Literal["overdue"] | None
+"""Names what has caused a fact, where an action depends on it: a message that is to be answered, a
+repair, or the end of the wait for a failed request's writers.
 """
 
 DEPARTURES: Final = (Leaving, Goodbye)
@@ -660,11 +675,11 @@ class Rank(ABC):
 
     def restored(self, name: str) -> None:
         """Send again what may have been lost, now that the link to an engine or rank is back."""
-        self.for_rooms(name, None, self.repair, with_owed=True)
+        self.for_rooms(name, None, partial(self.repair, Repair(name)), with_owed=True)
 
     @abstractmethod
-    def repair(self, room: Room) -> None:
-        """Send again what the other side may still wait for in one room."""
+    def repair(self, repair: Repair, room: Room) -> None:
+        """Send again what a peer may still wait for in one room."""
 
     def rerouted(self, name: str) -> None:  # noqa: B027  (only a receiver caches routes)
         """Drop cached routes to a peer that has a successor."""

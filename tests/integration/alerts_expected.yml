@@ -63,3 +63,18 @@ tests:
             exp_annotations: { summary: "A transfer of D failed: prefill has computed another prompt" }
       - { eval_time: 30m, alertname: KvpollUnexpectedFailure, exp_alerts: [] }
       - { eval_time: 42m, alertname: KvpollUnexpectedFailure, exp_alerts: *another_prompt }
+
+  - name: one pair of a large fleet fails, and another only for a minute
+    interval: 1m
+    input_series:
+      - { series: 'kvpoll_peer_failures{node="D",peer="10.0.0.7:8998"}', values: 0x2 3+10x5 0x10 }
+      - { series: 'kvpoll_peer_failures{node="D",peer="10.0.0.8:8998"}', values: 0x5 40 0x12 }
+      - { series: 'kvpoll_peer_failures{node="D",peer="other"}', values: 0x18 }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: KvpollPeerFailing, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: KvpollPeerFailing
+        exp_alerts:
+          - exp_labels: { severity: critical, node: D, peer: "10.0.0.7:8998" }
+            exp_annotations: { summary: "Every request of D with 10.0.0.7:8998 fails; failing_peers in its health has the cause" }
+      - { eval_time: 10m, alertname: KvpollPeerFailing, exp_alerts: [] }

@@ -2,7 +2,8 @@
 invariant breaks.
 
 Half of the runs have faults that may outlast every timeout. Each run that breaks an invariant is
-saved as a scenario. The histories of two attempts in a room run with settings of their own.
+saved as a scenario. The histories of two attempts in a room run with settings of their own, and so
+do the seeds of ``wide_swarm``.
 """
 
 import argparse
@@ -19,6 +20,7 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from support.histories import DEPLOYMENTS, histories
 from support.history_scenarios import known_limits, scenario_of
+from tools import wide_swarm
 
 from kvpoll import sim
 from kvpoll.sim.campaigns.swarm import draw_swarm
@@ -142,6 +144,15 @@ def runs(generated, swarms, first_seed):
     return [(name, case, adapter) for name, case in cases.items() for adapter in ADAPTERS]
 
 
+def wide_runs(mixed, outlasting, first_seed):
+    """So many seeds of each kind of ``wide_swarm``."""
+    return [
+        (f"{draw.__name__}-{number}", partial(draw, number), None)
+        for draw, count in ((wide_swarm.mixed, mixed), (wide_swarm.outlasting, outlasting))
+        for number in range(first_seed, first_seed + count)
+    ]
+
+
 class Checked(NamedTuple):
     """report: the lines to print if the run has failed. waived: the known limits that it broke."""
 
@@ -157,7 +168,10 @@ def check(out, run):
     elif isinstance(scenario, tuple):
         limits = known_limits(*scenario)
         scenario = scenario_of(*scenario)
+    elif callable(scenario):
+        scenario = scenario()
     result = sim.run(scenario, adapter=adapter)
+    limits |= wide_swarm.known_limits(scenario, result)
     found = [each for each in result.violations if each.invariant not in limits]
     if not found:
         return Checked(report=[], waived={each.invariant for each in result.violations})
@@ -180,7 +194,7 @@ def summary(results):
     details = ", ".join(f"{invariant} in {count}" for invariant, count in sorted(counts.items()))
     return (
         f"{line}: {failed} failed, and {len(waived)} are waived as known limits of rooms that are "
-        f"reused without attempt numbers\nwaived: {with_names(details)}"
+        f"reused without attempt numbers, or of a transport without a fence\nwaived: {with_names(details)}"
     )
 
 
@@ -198,6 +212,8 @@ def main():
         help="selects the scenarios, and is the first swarm seed",
     )
     parser.add_argument("--histories", type=int, help="histories of two attempts (default: all)")
+    parser.add_argument("--mixed", type=int, default=2000, help="wide seeds with many faults")
+    parser.add_argument("--outlasting", type=int, default=6000, help="wide seeds with one fault")
     parser.add_argument("--jobs", type=int, help="processes (default: one per core)")
     parser.add_argument(
         "--out", type=Path, default=Path("out/generated"), help="folder for the runs that break"
@@ -206,6 +222,7 @@ def main():
     given.out.mkdir(parents=True, exist_ok=True)
     todo = runs(given.scenarios, given.swarms, given.first_seed)
     todo += history_runs(given.histories, given.first_seed)
+    todo += wide_runs(given.mixed, given.outlasting, given.first_seed)
     results = []
     with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
         for result in pool.imap_unordered(partial(check, given.out), todo, 10):

@@ -2,14 +2,13 @@
 
 import pytest
 from support.history_scenarios import scenario_of
-from tools.generated import check, history_runs, runs, summary, swarm, swarm_with_failovers
+from tools.generated import check, history_runs, runs, summary, swarm_with_failovers
 
 from kvpoll import sim
 from kvpoll.commands.demo import ORIGINAL
 from kvpoll.spec import trace
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
-from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.hosting.dp_table import DpTable
 from kvpoll.statemachine.prefill.sender import Sender
@@ -237,9 +236,20 @@ def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fa
 
 
 def test_a_request_may_succeed_although_a_dummy_rank_fails():
-    """In this run, a slow prefill rank that sends no KV suspects decode after the commit."""
-    scenario = swarm(1445)
-    scenario["topology"]["avoids_draining"] = False
+    """A slow prefill rank that sends no KV suspects decode after the commit."""
+    scenario = {
+        "title": "a dummy rank fails late",
+        "format": 3,
+        "topology": {"mla": True, "prefill": {"tp": 2}},
+        "workload": {
+            "kind": "requests",
+            "requests": [{"at_s": 1.0, "input_tokens": 4000, "output_tokens": 8}],
+        },
+        "fault": [
+            {"kind": "slow_rank", "target": "P0/tp1", "factor": 20.0, "for_s": 5},
+            {"kind": "false_suspicion", "target": "D0", "trigger": {"event": "Committed"}},
+        ],
+    }
     result = sim.run(scenario, adapter="sglang")
     assert not result.violations
     assert result.coverage["S9"].relaxed["dummy_rank"] == 1
@@ -276,13 +286,11 @@ def test_prefill_may_time_out_while_a_faulty_server_holds_up_one_decode_rank(see
 
 
 @pytest.mark.filterwarnings("ignore:.*must be less than tombstone_timeout_s")
-def test_an_abort_is_not_repeated_to_a_rank_that_may_have_deleted_the_room(monkeypatch):
+def test_a_repeated_abort_does_not_bring_back_a_room_that_has_succeeded():
     """One prefill rank succeeds, and the other is cut off for longer than a tombstone lasts."""
     scenario = swarm_with_failovers(871059)
     options = {"adapter": "sglang", "values": {"tombstone_timeout_s": 150}}
     assert sim.run(scenario, **options).holds
-    monkeypatch.setattr(DecodeEndings, "may_have_deleted", lambda *_: False)
-    assert set(sim.run(scenario, **options).outcome.violations) == {"S4"}
 
 
 def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkeypatch):

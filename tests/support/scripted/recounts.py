@@ -26,7 +26,7 @@ LASTING = {
     "host", "client", "config", "machine", "durations_s", "free", "_returned", "registration",
     "_quick_s",
     # Tables by peer.
-    "peers", "_mappings", "_endpoints", "_topology", "_attempts", "_found",
+    "peers", "_mappings", "_endpoints", "_topology", "_attempts", "_found", "streaks",
     # Tables by room, each with a size limit.
     "_forgotten", "deleted", "dropped", "failed", "doubtful", "recent", "older",
 }  # fmt: skip

@@ -27,6 +27,7 @@ IN_VIRTUAL_TIME = (
     "verification/test_decode_pipeline.py",
     "verification/test_fence.py",
     "verification/test_fleet.py",
+    "verification/test_long_faults.py",
     "verification/test_stalls.py",
     "verification/test_waiting_decode.py",
 )

@@ -72,9 +72,9 @@ def settle_at_once(transport, write, fault):
     write.source.write_ended(write.own, "settled")
 
 
-def take_for_dead(receiver, own, is_repeat):
+def take_for_dead(receiver, own, *arguments):
     """Report the writers as dead when they are sent an abort."""
-    _notify_prefill(receiver, own, is_repeat)
+    _notify_prefill(receiver, own, *arguments)
     everyone = receiver.rooms[own.room].local.contacted
     receiver.host.after(0.0, receiver.deliver, "PeerDied", own, everyone)
 
@@ -95,8 +95,8 @@ def merge_sixteen_ranks(verdicts, profile, reports):
     return _merge(verdicts, profile, reports[:16])
 
 
-def fetch_from_next_rank(lookups, entry, dp, failures=0):
-    _fetch(lookups, entry, (entry.incarnation.room + 1) % 2, failures)
+def fetch_from_next_rank(lookups, entry, dp, *arguments):
+    _fetch(lookups, entry, (entry.incarnation.room + 1) % 2, *arguments)
 
 
 def shipped(description):

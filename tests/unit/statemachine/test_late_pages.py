@@ -23,7 +23,7 @@ def test_decode_does_not_repeat_its_pages_to_a_writer_that_has_succeeded():
     decode = Decode(prefill=Sizes(tp=2))
     decode.expose()
     decode.gets_status(bit=0)
-    decode.rank.peers.restored("P0/tp0")
+    decode.rank.peers.restored("P0")
     assert decode.take_sent() == ["P0/tp1 Metadata"]
 
 

@@ -7,17 +7,23 @@ from unit.spec.invariants.invariant_traces import (
     A,
     B,
     Story,
+    admitted,
     announced,
     end,
     entered,
     forgotten,
     incarnation,
     opened,
+    paused,
     queued,
     repeated,
+    restored,
+    resulted,
+    severed,
     step,
     stopped,
     surveyed,
+    went_on,
 )
 
 from kvpoll.spec import trace
@@ -25,6 +31,27 @@ from kvpoll.spec import trace
 
 def healthy(t: float, node: str, is_healthy: bool = True) -> trace.HealthReported:
     return trace.HealthReported(t, node, is_healthy)
+
+
+def sent(t: float, message: str = "Abort", pair: trace.Pair = A, to: str = "P0") -> trace.Sent:
+    return trace.Sent(t, "D0", to, message, incarnation(pair), 0)
+
+
+def failures(*times: float, cause: str = "transfer_error", prefill: str = "P0") -> list[object]:
+    """Requests of D0 that fail as they are admitted."""
+    return [
+        event
+        for t in times
+        for event in (admitted(t, prefill=(prefill,)), resulted(t, False, cause))
+    ]
+
+
+def named(t: float, peer: str) -> trace.Marked:
+    return trace.Marked(t, "D0", f"failing_peer:{peer}")
+
+
+UP = [healthy(0, "P0"), healthy(0, "P1"), healthy(0, "D0")]
+FIVE = (10, 14, 18, 22, 26)
 
 
 def asked(t: float, status: int, route: str = "GET /route") -> trace.Answered:
@@ -67,6 +94,17 @@ STORIES: dict[str, list[Story]] = {
             [repeated(t) for t in (1.1, 1.2, 1.3, 2.1, 2.2, 2.3)] + [repeated(2.3, "D1")], []),
         Story("first tries are no repeats",
             [repeated(1.0, repeat=0) for _ in range(9)], []),
+        Story("a storm of messages about one request",
+            [sent(t) for t in (1.0, 1.2, 1.4, 1.6, 1.8)], [("R3", 1.6, "D0", A)]),
+        Story("as many messages as allowed, for each second, request and peer",
+            [sent(1.1), sent(1.2), sent(1.3), sent(1.4, pair=B), sent(1.5, to="P1"), sent(2.0)], []),
+        Story("the steps of a pipeline are its work", [sent(1, f"Step {n}") for n in range(9)], []),
+        Story("the backlog of a pause is answered at once",
+            [paused(1), went_on(3), *[sent(3)] * 9], []),
+        Story("a pause excuses no more than its own seconds",
+            [paused(1), went_on(3), *[sent(3)] * 10], [("R3", 3, "D0", A)]),
+        Story("a pause excuses nothing later, and nothing between other nodes",
+            [paused(1), went_on(3), paused(4, "D1"), *[sent(9)] * 4], [("R3", 9, "D0", A)]),
     ],
     "O1": [
         Story("an idle gauge is not zero",
@@ -83,6 +121,28 @@ STORIES: dict[str, list[Story]] = {
             []),
     ],
     "O2": [
+        Story("decode fails every request of a healthy prefill",
+            [*UP, *failures(*FIVE)], [("O2", 26, "D0", None)]),
+        Story("it serves another prefill meanwhile, and names that one",
+            [*UP, *failures(10, 14), admitted(15, prefill=("P1",)), resulted(15, True), named(16, "P1"),
+             *failures(18, 22, 26)],
+            [("O2", 26, "D0", None)]),
+        Story("it names the prefill", [*UP, *failures(*FIVE[:4]), named(22, "P0"), *failures(26)], []),
+        Story("it names an address", [*UP, *failures(*FIVE[:4]), named(22, "p:8998"), *failures(26)], []),
+        Story("it reports unhealthy", [*UP, healthy(9, "D0", False), *failures(*FIVE)], []),
+        Story("prefill reports unhealthy", [*UP, healthy(9, "P0", False), *failures(*FIVE)], []),
+        Story("one request succeeds",
+            [*UP, *failures(10, 14), admitted(15), resulted(15, True), *failures(18, 22, 26, 30)], []),
+        Story("too few failures", [*UP, *failures(10, 20, 30, 40)], []),
+        Story("one burst of failures", [*UP, *failures(*range(10, 20))], []),
+        Story("a partition", [*UP, severed(9, "D0"), *failures(*FIVE)], []),
+        Story("a partition that has ended",
+            [*UP, severed(1, "D0"), restored(2), *failures(*FIVE)], [("O2", 26, "D0", None)]),
+        Story("refusals for a mismatch", [*UP, *failures(*FIVE, cause="layout_mismatch: dtype")], []),
+        Story("a client leaves",
+            [*UP, *failures(*FIVE[:4]), admitted(26), trace.GivenUp(26, "R", A, "client_left"),
+             resulted(26, False, "client_left")],
+            []),
         Story("a loop stops, and the engine still reports healthy",
             [healthy(0, "P0"), trace.LoopStopped(1, "P0/tp1", "listener", "bad frame"), end(4)],
             [("O2", 3, "P0", None)]),

@@ -1,0 +1,167 @@
+"""The reference holds under one fault that outlasts its timers, and in wide groups."""
+
+from functools import partial
+
+import pytest
+from tools import wide_swarm
+from tools.generated import check, wide_runs
+
+from kvpoll import sim
+from kvpoll.sim.inputs.topology import TRANSPORTS
+from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.prefill.sender import Sender
+from kvpoll.statemachine.ranks.fence import Generations
+from kvpoll.statemachine.ranks.rank import Repair
+
+
+def run(*faults, topology=None, hostile_s=20, times=(1.0,), tokens=12000, **options):
+    requests = [{"at_s": at_s, "input_tokens": tokens, "output_tokens": 8} for at_s in times]
+    scenario = {
+        "title": "a long fault",
+        "format": 3,
+        "topology": topology or {},
+        "workload": {"kind": "requests", "requests": requests},
+        "timing": {"hostile_s": hostile_s, "probes": 1},
+        "fault": list(faults),
+    }
+    return sim.run(scenario, **options)
+
+
+def broken(result):
+    return set(result.outcome.violations)
+
+
+@pytest.mark.parametrize("adapter", ["", "vllm", "sglang"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"kind": "rank_pause", "for_s": 800, "trigger": {"event": "WritePosted", "node": "P0/tp1"}},
+        {"kind": "write_late", "share": 1.0, "late_s": 800},
+    ],
+    ids=lambda fault: fault["kind"],
+)
+def test_a_repeated_abort_does_not_bring_back_the_room_of_a_rank_that_has_succeeded(
+    adapter, fault, monkeypatch
+):
+    topology = {"adapter": adapter, "transport": "shm", "prefill": {"tp": 2}}
+    play = partial(run, fault | {"target": "P0/tp1"}, topology=topology, hostile_s=900, tokens=4000)
+    assert broken(play()) == set()
+    monkeypatch.delattr(Sender, "may_get_late_messages")
+    assert broken(play()) == {"S4"}
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 1200},
+        {"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 400},
+        {"kind": "write_fail", "target": "P0", "share": 1.0, "settle_s": 1200},
+        {"kind": "message_delay", "target": "D0", "for_s": 5, "delay_s": 100},
+        {"kind": "message_delay", "target": "P0", "for_s": 5, "delay_s": 1200},
+        {"kind": "link_lag", "target": "D0", "peer": "P0", "for_s": 5, "delay_s": 100},
+    ],
+    ids=lambda fault: " ".join(map(str, fault.values())),
+)
+def test_a_run_waits_for_what_a_fault_has_put_off(fault):
+    assert broken(run(fault | {"at_s": 0.5})) == set()
+
+
+def test_a_run_that_would_wait_for_days_is_refused():
+    with pytest.raises(BadInput, match="give it a delay of at most 86400 s"):
+        run({"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 1e7})
+
+
+def test_a_loss_is_noticed_although_an_earlier_one_came_before_a_restart():
+    topology = {"jitter": 0.0, "prefill": {"skew": 0.0, "dp": 2, "tp": 2}, "decode": {"skew": 0.0}}
+    result = run(
+        {"kind": "rank_crash", "target": "D0", "at_s": 3.0, "for_s": 0.1},
+        {"kind": "message_loss", "target": "P0/dp0/tp1", "count": 2},
+        topology=topology,
+        hostile_s=6,
+        times=(0, 0, 0, 0, 5),
+        tokens=1,
+    )
+    assert broken(result) == set()
+
+
+def test_a_prefill_that_dies_as_it_gets_the_pages_posts_no_write():
+    trigger = {"event": "Delivered", "message": "Metadata"}
+    crash = {"kind": "rank_crash", "target": "P0", "for_s": 5, "trigger": trigger}
+    assert broken(run(crash, topology={"adapter": "vllm", "transport": "shm"})) == set()
+
+
+def test_the_first_query_for_each_rank_of_a_wide_prefill_is_no_retry():
+    assert broken(sim.run(wide_swarm.outlasting(4513))) == set()
+
+
+def test_a_repair_goes_only_to_the_decode_rank_that_needs_it(monkeypatch):
+    """The cut fails the writes, and the room stays until they have settled."""
+    cut = {
+        "kind": "message_drop",
+        "target": "D0",
+        "for_s": 0.3,
+        "trigger": {"event": "WritePosted"},
+    }
+    play = partial(run, cut, topology={"decode": {"tp": 32}})
+    assert broken(play()) == set()
+    monkeypatch.setattr(Repair, "select", lambda _, records: list(records))
+    assert broken(play()) == {"R3"}
+
+
+def test_pages_wait_for_their_fence_only_while_an_older_request_needs_the_generation(monkeypatch):
+    late = {"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 60, "for_s": 2}
+    unsettled = {"kind": "write_unsettled", "target": "P0", "share": 1.0, "at_s": 2, "for_s": 2}
+    play = partial(run, late, unsettled, topology={"transport": "nixl"}, times=(1, 3), tokens=512)
+    result = play()
+    assert broken(result) == set()
+    assert result.coverage["R1"].relaxed["fence_waits"] == 1
+    monkeypatch.setattr(Generations, "advance", lambda *_: None)
+    assert 61 < play().outcome.violations["R1"].t < 85
+
+
+def test_pages_that_a_replaced_prefill_could_write_wait_for_their_fence_too():
+    result = sim.run(wide_swarm.mixed(500308))
+    assert broken(result) == set()
+    assert result.coverage["R1"].relaxed["fence_waits"]
+
+
+def test_a_table_that_answers_each_acknowledgement_with_an_abort_is_a_storm(tmp_path):
+    defect = tmp_path / "storm.toml"
+    row = "+ Retired if not remembers_success: NotifyPrefill(Abort)"
+    first = "+ Failed: note_drain, NotifyPrefill(Abort)"
+    defect.write_text(f'title = "storm"\n[receiver]\nAbortAcknowledged = ["{first}", "{row}"]\n')
+    abort = {"kind": "decode_abort", "share": 1.0, "after_s": 0.04, "random": False, "for_s": 5}
+    topology = {"latency_s": 0.01}
+    assert broken(run(abort, topology=topology)) == set()
+    assert broken(run(abort, topology=topology, defects=[str(defect)])) == {"R3"}
+
+
+def test_only_kvpolls_own_ranks_report_a_failing_peer():
+    no_memory = {"kind": "allocation_failure", "target": "D0", "at_s": 0.5, "count": 5}
+    times = (1, 5, 9, 13, 17)
+    assert broken(run(no_memory, times=times)) == set()
+    assert broken(run(no_memory, times=times, profile="reference+health-says-alive")) == {"O2"}
+
+
+def test_the_wide_seeds_have_every_transport_tp_8_and_long_prompts():
+    drawn = [wide_swarm.outlasting(number) for number in range(60)]
+    assert {each["topology"]["transport"] for each in drawn} == set(TRANSPORTS)
+    for side in ("prefill", "decode"):
+        assert any(each["topology"][side]["tp"] == 8 for each in drawn)
+    prompts = {ask["input_tokens"] for each in drawn for ask in each["workload"]["requests"]}
+    assert max(prompts) == 131072
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+def test_wide_seeds_break_nothing(tmp_path):
+    assert [line for each in wide_runs(10, 40, 0) for line in check(tmp_path, each).report] == []
+
+
+def test_only_the_quarantines_of_a_transport_without_a_fence_are_waived():
+    crash = {"kind": "rank_crash", "target": "P0", "for_s": 5, "trigger": {"event": "WritePosted"}}
+    unfenced = {"topology": {"transport": "unfenced"}}
+    result = run(crash, **unfenced)
+    assert broken(result) == wide_swarm.known_limits(unfenced, result) == {"R1"}
+    assert wide_swarm.known_limits({"topology": {"transport": "nixl"}}, result) == set()
+    assert wide_swarm.known_limits(unfenced, run(**unfenced)) == set()
