@@ -277,8 +277,10 @@ class QuiesceZero(PatientMonitor):
         ranks = holding.holders.intersection(holding.decode)
         if ranks != holding.holders:
             return False
+        # Decode first waits for an acknowledgement, and admits further requests meanwhile.
+        cutoff_t = holding.since + self.bounds.stall_s
         is_blocked = any(
-            other.due is None and other.admitted_t <= holding.since and other.holders & ranks
+            other.due is None and other.admitted_t <= cutoff_t and other.holders & ranks
             for other in self._holdings.values()
         )
         was_blocked = holding.was_fence_blocked
