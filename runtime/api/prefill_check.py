@@ -41,7 +41,7 @@ def look_up_ranks(
             default_name = rank_name(client.address, sizes, place.dp, place.pp, place.tp)
             ranks[rank.own_name or default_name] = rank
             stages.append(rank.layers)
-        if all(stages):  # SGLang's own server lists no layers.
+        if all(stages):
             problem = unwritten_layers(required_layers(config.all_groups, stages), stages)
             if problem is not None:
                 raise BadInput(f"{client.address}: {problem}")

@@ -23,7 +23,7 @@ from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.host import Host
-from kvpoll.runtime.hosting.lookups import UNLISTED_LAYERS
+from kvpoll.runtime.hosting.lookups import FOREIGN_SERVER
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.memory import RankMemory
 from kvpoll.runtime.observability import health
@@ -515,9 +515,8 @@ class Endpoint(RankClient, ABC):
         settings = self.settings
         if topology.size_problem is not None:
             return topology.size_problem
-        is_sglangs_server = topology.server_epoch is None
-        if topology.pp_size > 1 and is_sglangs_server and "layers" not in settings.skip_checks:
-            return UNLISTED_LAYERS
+        if topology.server_epoch is None:
+            return FOREIGN_SERVER
         try:
             map_ranks(Sizes(pp=topology.pp_size), Sizes(pp=settings.sizes.pp), 0)
         except ValueError as error:

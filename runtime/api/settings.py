@@ -80,8 +80,7 @@ class Settings:
     * profile: the protocol variant. Keep "reference" unless you have a reason.
     * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in
       ``_s`` are in seconds.
-    * skip_checks: with "layers", decode accepts a prefill pipeline whose bootstrap server does not
-      list its layers. With "prompt", ``publish`` needs no digest. That is safe only if no two
+    * skip_checks: with "prompt", ``publish`` needs no digest. That is safe only if no two
       requests ever have the same room and attempt, or if the engine compares prompts itself.
     * monitored: check the protocol's invariants on this rank at run time; see
       ``Endpoint.violations``.

@@ -49,11 +49,10 @@ ALIASES_MAX: Final = 16
 FIRST_WAIT_S: Final = 0.002
 """The first pause of a lookup that waits for unanswered ranks. Each further one is doubled."""
 
-UNLISTED_LAYERS: Final = (
-    "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, "
-    "so a layer of decode "
-    "could stay unwritten; use `kvpoll serve`, "
-    'or give both sides the same layers and set skip_checks to ["layers"]'
+FOREIGN_SERVER: Final = (
+    "this is SGLang's own bootstrap server, which lists neither the epoch, the layers nor the "
+    "features of a rank, so decode could not check its KV; "
+    "register prefill at `kvpoll serve` or a BootstrapServer"
 )
 
 _log = logging.getLogger("kvpoll.runtime")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases
+from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases, unlisted_receipts
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.messages import Metadata
@@ -31,9 +31,13 @@ class ReleaseGate:
         if release is None:
             return False
         reason = self.releases.refusal(release)
+        destination = message.destination
+        is_unnumbered = not destination.publication and bool(destination.pages)
+        if reason is None and is_unnumbered and self._rank.tracks_attempts:
+            reason = unlisted_receipts(release)
         if reason is not None:
             # The rank is in the middle of a step.
-            self._loop.soon(self._rank.fail, message.destination.incarnation, WRONG_VERSION, reason)
+            self._loop.soon(self._rank.fail, destination.incarnation, WRONG_VERSION, reason)
         return reason is None
 
     def may_take(self, peer: PeerInstance, message: wire.Metadata) -> bool:

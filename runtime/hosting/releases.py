@@ -2,7 +2,7 @@
 
 Prefill registers its release, and decode sends a ``Hello`` ahead of its first request, so a healthy
 first contact waits for nothing. A peer is asked only if that has not shown its release: it is a
-prefill of 0.9.0, its bootstrap server is SGLang's own, or its ``Hello`` was lost.
+prefill of 0.9.0, or its ``Hello`` was lost.
 
 Only ``Metadata`` is refused, since it alone lets KV move. Aborts and their acknowledgements pass,
 so both sides learn the cause and free their pages.
@@ -57,6 +57,16 @@ def refusal(side: str, release: str) -> str | None:
     return (
         f"{side} runs kvpoll {release}, and {own_side} {RELEASE}, "
         f"which needs {major}.{minor}.0 or later; upgrade {side}"
+    )
+
+
+def unlisted_receipts(release: str) -> str | None:
+    """Return why a prefill of this release is refused if it is listed without receipts; or None."""
+    if release.startswith("0.9."):
+        return None
+    return (
+        f"prefill runs kvpoll {release}, but its bootstrap server does not list its receipts; "
+        "upgrade that server"
     )
 
 

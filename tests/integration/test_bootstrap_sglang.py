@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +13,12 @@ import requests
 from support import processes
 from support.bootstrap_stage import Client
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
 from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.spec.protocol import load
+from kvpoll.spec.source import BadInput
 
 HERE = Path(__file__).parent
 SCRIPTS = HERE / "sglang_bootstrap"
@@ -38,7 +37,7 @@ def environment() -> dict[str, str]:
 @pytest.fixture(scope="module")
 def real_servers() -> Iterator[dict[str, int]]:
     """Ports of SGLang's own servers, one for each test below, in a process of their own."""
-    names = ("client", "dp_ranks", "epochs", "reference", "sglang-0.5.23", "pipeline")
+    names = ("client", "dp_ranks", "epochs", "reference", "sglang-0.5.23", "endpoints")
     with processes.Process(
         processes.python(SCRIPTS / "real_server.py", len(names)), env=environment()
     ) as process:
@@ -120,28 +119,20 @@ def test_sglangs_retry_does_not_make_our_server_ready(seen: Any) -> None:
     }
 
 
-def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(
-    real_servers: dict[str, int],
-) -> None:
-    address = f"127.0.0.1:{real_servers['pipeline']}"
+def test_a_prefill_at_sglangs_server_is_refused(real_servers: dict[str, int]) -> None:
+    """That server drops the epoch, so this is the only one with which decode would find a rank."""
+    address = f"127.0.0.1:{real_servers['endpoints']}"
     layout = Layout((0, 1, 2), 4, 16, 1, 8)
-    client = Client(address, PROTOCOL.profile("reference"))
-    for stage in range(2):
-        info = rank(0, attn_tp_size=1, pp_size=2, pp_rank=stage, layers=(stage,))
-        assert client.register(info) == Reply(200, None)
-    with DecodeEndpoint(Settings(layout)) as decode:
+    with (
+        PrefillEndpoint(Settings(layout, bootstrap=address, epoch=0)) as prefill,
+        DecodeEndpoint(Settings(layout)) as decode,
+    ):
+        prefill.wait_registered(LIMIT_S)
+        with pytest.raises(BadInput, match="register prefill at `kvpoll serve`"):
+            decode.check(address)
         transfer = decode.admit(5, address)
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert "use `kvpoll serve`" in transfer.failure
-        assert 'skip_checks to ["layers"]' in transfer.failure
-
-    # The setting that the error recommends lets the pipeline pass.
-    with DecodeEndpoint(Settings(layout, skip_checks=["layers"])) as decode, ExitStack() as stages:
-        for pp, layers in enumerate([(0,), (1, 2)]):
-            own = replace(layout, layers=layers)
-            settings = Settings(own, bootstrap=address, sizes=Sizes(pp=2), pp=pp, epoch=1)
-            stages.enter_context(PrefillEndpoint(settings)).wait_registered(LIMIT_S)
-        decode.check(address)
+        assert "register prefill at `kvpoll serve`" in transfer.failure
 
 
 def client_of(port: int) -> Client:

@@ -59,7 +59,7 @@ OPTIONS: Final = (
     "stage",
 )
 
-CHECKS: Final = ("weights", "images", "layers")
+CHECKS: Final = ("weights", "images")
 """What the option ``skip_checks`` may list."""
 
 HEALTHS: Final = ("liveness", "readiness")

@@ -6,27 +6,18 @@ from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.control import messages as wire
-from kvpoll.runtime.control import plane
 from kvpoll.runtime.hosting import probes, releases
 
 
-def claim(monkeypatch, release, is_registered=True):
+def claim(monkeypatch, release, is_registered=True, has_receipts=True):
     """Make both sides report this release."""
     hello = wire.as_command(wire.Hello(release))
     monkeypatch.setattr(wire, "HELLO", hello)
     monkeypatch.setattr(probes, "HELLO", hello)
-    features = (wire.RUNS + release,) if is_registered else ()
-    monkeypatch.setattr(wire, "FEATURES", features)
-
-
-@pytest.fixture
-def sent(monkeypatch):
-    """The messages of all frames."""
-    messages, encode = [], plane.encode
-    monkeypatch.setattr(
-        plane, "encode", lambda envelope, batch: messages.extend(batch) or encode(envelope, batch)
-    )
-    return messages
+    features = [wire.RUNS + release] if is_registered else []
+    if has_receipts and not release.startswith(("0.8.", "0.9.")):
+        features.append(wire.GIVES_RECEIPTS)
+    monkeypatch.setattr(wire, "FEATURES", tuple(features))
 
 
 @pytest.mark.parametrize("is_registered", [True, False])
@@ -51,6 +42,19 @@ def test_an_older_prefill_never_gets_pages(monkeypatch, sent, transport, is_regi
                 assert each.wait(timeout_s=LIMIT_S) is KVPoll.Failed
                 assert each.failure.startswith("wrong_version: prefill runs kvpoll 0.8.9")
             over(source, target)
+    assert not any(isinstance(each, wire.Metadata) for each in sent)
+
+
+def test_only_the_previous_release_is_served_without_receipts(monkeypatch, sent):
+    """The earliest bootstrap servers dropped the features that a rank registers."""
+    claim(monkeypatch, "0.10.0", is_registered=False, has_receipts=False)
+    with Stage() as stage:
+        source, target = stage.admit()
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        target.publish([1, 2], expect=b"prompt")
+        assert target.wait(timeout_s=LIMIT_S) is KVPoll.Failed
+        assert target.failure.endswith("does not list its receipts; upgrade that server")
+        over(source, target)
     assert not any(isinstance(each, wire.Metadata) for each in sent)
 
 

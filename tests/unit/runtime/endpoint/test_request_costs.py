@@ -12,22 +12,11 @@ from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.control import messages as wire
-from kvpoll.runtime.control import plane
 from kvpoll.runtime.hosting import tombstones
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.messages import Destination
 
 WIDE = replace(LAYOUT, rows=64)
-
-
-@pytest.fixture
-def sent(monkeypatch):
-    """The messages of all frames."""
-    messages, encode = [], plane.encode
-    monkeypatch.setattr(
-        plane, "encode", lambda envelope, batch: messages.extend(batch) or encode(envelope, batch)
-    )
-    return messages
 
 
 def are_whole(stage, sent):
