@@ -9,6 +9,7 @@ import ipaddress
 import logging
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Final
 
 from kvpoll.runtime.system.addresses import WILDCARDS, Address, parse_address, parse_host
@@ -18,6 +19,8 @@ EVERY_ADDRESS: Final = "*"
 
 THIS_HOST: Final = ("127.0.0.0/8", "::1", "localhost", "0.0.0.0/32", "::/128")
 """A decode on loopback allows these by default. A connection to a wildcard address stays here."""
+
+SERVERS_KEPT: Final = 1024
 
 _LIKE_IPV4: Final = re.compile(r"[0-9]+\.[0-9x._-]*")
 
@@ -44,6 +47,8 @@ class AllowedPrefills:
         self._names: set[str] = set()
         self._servers: set[Address] = set()
         self._doubts: dict[str, str] = {}
+        # Every request names a server, and ``ipaddress`` is slow.
+        self.check_server = lru_cache(SERVERS_KEPT)(self._check_server)
         if entries is None:
             entries = THIS_HOST
         if not isinstance(entries, list | tuple) or not entries:
@@ -92,7 +97,7 @@ class AllowedPrefills:
         """Return whether a server is listed with its port, which vouches for what listens there."""
         return bool(self._servers) and parse_address(server) in self._servers
 
-    def check_server(self, server: str) -> str:
+    def _check_server(self, server: str) -> str:
         """Return a bootstrap address as HOST:PORT. Raises BadInput unless it is allowed."""
         address = parse_address(server)
         if address not in self._servers and not self._allows_host(address.host):

@@ -76,6 +76,7 @@ class _Write(NamedTuple):
     pages: the pages that it writes to.
     writer: who gets the report of its end.
     peer: the transport's connection to the destination.
+    instance: the name and epoch of the decode rank that it goes to.
     """
 
     serial: int
@@ -85,12 +86,8 @@ class _Write(NamedTuple):
     writer: Writer
     nbytes: int
     peer: object
+    instance: silences.Instance
     posted_s: float
-
-    @property
-    def instance(self) -> silences.Instance:
-        """Return the name and epoch of the decode rank that the write goes to."""
-        return self.destination.node, self.destination.epoch
 
 
 class Writes:
@@ -130,8 +127,7 @@ class Writes:
         self._of_room: dict[Pair, dict[int, _Write]] = {}
         self._of_peer: dict[object, dict[int, _Write]] = {}
         self._failed_to: dict[silences.Instance, dict[int, _Write]] = {}
-        # How many writes have not settled, both by instance and by the name of the rank.
-        self._open: dict[silences.Instance | str, int] = {}
+        self._open: dict[silences.Instance, int] = {}  # How many writes have not settled.
         # Every request of a peer has the same layout, so what follows from it is cached.
         self._copier = lru_cache(PEERS_KEPT)(
             lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded))
@@ -248,7 +244,7 @@ class Writes:
         node, epoch = instance
         if self.can.disconnect is not None:
             self.can.disconnect(node, epoch)
-        elif node not in self._open:
+        elif all(name != node for name, _ in self._open):
             # This takes no epoch, so it has to spare the writes to a successor.
             self.transport.let_go(node)
 
@@ -311,6 +307,7 @@ class Writes:
             writer=writer,
             nbytes=ranges.total,
             peer=peer,
+            instance=(destination.node, destination.epoch),
             posted_s=clock.now_s(),
         )
         self._follow(handle, write)
@@ -332,10 +329,9 @@ class Writes:
 
     def _count(self, write: _Write, change: int) -> None:
         """Update ``_open``, which has no entry for a count of zero."""
-        for key in (write.instance, write.destination.node):
-            count = self._open.pop(key, 0) + change
-            if count:
-                self._open[key] = count
+        count = self._open.pop(write.instance, 0) + change
+        if count:
+            self._open[write.instance] = count
 
     def _look_later(self) -> None:
         self._is_looking = True

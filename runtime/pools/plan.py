@@ -106,9 +106,9 @@ class Copier:
         if copier is not None and 0 < len(source_pages) * copier.ranges_per_page <= FEW_RANGES:
             sources, targets = copier.listed_starts(source_pages, target_pages)
             return Copies(
-                source=np.array(sources + row_source),
-                target=np.array(targets + row_target),
-                nbytes=np.array([copier.nbytes] * len(sources) + row_bytes),
+                source=np.array(sources + row_source, np.int64),
+                target=np.array(targets + row_target, np.int64),
+                nbytes=np.array([copier.nbytes] * len(sources) + row_bytes, np.int64),
             )
 
         row = Copies(
