@@ -268,7 +268,11 @@ class DecodeEndpoint(Endpoint):
                 routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
                 epochs = {route.epoch for route in routes if not route.dummy}
                 transfer._has_several_instances = len(epochs) > 1
-            self.host.copy_from_mirror(self.rank.held.get(pair, ()))
+            try:
+                self.host.copy_from_mirror(self.rank.held.get(pair, ()))
+            except Exception as error:  # No abort can change the rank's Success any more.
+                self.host.loop.note(error)
+                return KVPoll.Failed, "internal_error"
         elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
             return poll, f"{cause}: {self.host.lookups.mismatches.get(entry.engine)}"
         if cause is None:

@@ -86,9 +86,8 @@ class RankGroup(Generic[T]):
     * endpoint: this rank's.
     * all_gather: the engine's collective. It takes this rank's message, and returns those of all
       ranks in the order of the ranks. A message can be pickled, or sent as JSON.
-    * waits_for_device: "free" also waits for every ``after`` of the request, as ``pages_reusable``
-      does, so each must happen even if its request fails. With False, the engine itself has to
-      order the pages' next use behind that work.
+    * waits_for_device: must be True. "free" waits for every ``after`` of the request, as
+      ``pages_reusable`` does, so each must happen even if its request fails.
 
     To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that
     comes too late for the step in which the request succeeds has no effect, as after ``commit``.
@@ -106,9 +105,12 @@ class RankGroup(Generic[T]):
             raise TransferError(
                 "all_gather is a coroutine function, which step() cannot await; give a blocking one"
             )
+        if not waits_for_device:
+            raise TransferError(
+                "waits_for_device=False would free pages that the device still uses; leave it out"
+            )
         self._profile = endpoint.profile
         self._all_gather = all_gather
-        self._waits_for_device = waits_for_device
         self._requests: dict[str, _Request[T]] = {}
 
     def __len__(self) -> int:
@@ -136,7 +138,7 @@ class RankGroup(Generic[T]):
         """
         # The copy lets another thread add a request meanwhile.
         requests = self._requests.copy()
-        own = {rid: _report(request, self._waits_for_device) for rid, request in requests.items()}
+        own = {rid: _report(request) for rid, request in requests.items()}
         gathered = self._all_gather(own)
 
         # The ranks may have added requests in different orders, so all follow that of rank 0.
@@ -194,19 +196,13 @@ class RankGroup(Generic[T]):
         )
 
 
-def _is_done_with_pages(transfer: Transfer, waits_for_device: bool) -> bool:
-    if not transfer.is_released:
-        return False
-    return transfer.pages_reusable if waits_for_device else transfer.has_returned_pages
-
-
-def _report(request: _Request[T], waits_for_device: bool) -> tuple[int, str | None, bool]:
+def _report(request: _Request[T]) -> tuple[int, str | None, bool]:
     """Return this rank's entry of ``Reports``. After a Success, also keep the aux data."""
     transfer = request.transfer
     poll = transfer.poll()
     report = Report(poll=int(poll), cause=transfer.failure)
     if request.agreed in ("succeeded", "failed"):
-        return report.poll, report.cause, _is_done_with_pages(transfer, waits_for_device)
+        return report.poll, report.cause, transfer.is_released and transfer.pages_reusable
     if poll is SUCCESS and request.aux is None and isinstance(transfer, DecodeTransfer):
         # An abort gives the aux row back, so it must be read before the check below.
         request.aux = transfer.aux()

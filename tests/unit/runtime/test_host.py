@@ -186,7 +186,8 @@ def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of
     for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
         host.rank.peers.meet(node, Listing(1, features=wire.FEATURES))
         host.take(wire.Envelope(node, 1, node, 1, "D0", 1), wire.Pong(0))
-        host.send("D0", node, messages.Metadata(own, Destination("D0", own, 0, (2, 3), row)))
+        destination = Destination("D0", own, 0, (2, 3), row, publication=1)
+        host.send("D0", node, messages.Metadata(own, destination))
     assert allowed[own](
         np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes])
     )

@@ -127,18 +127,20 @@ def test_a_coroutine_callback_runs_in_the_loop_that_admitted(stage):
     assert asyncio.run(main()).rid == "r" and stage.decode.callback_errors == 1
 
 
-@pytest.mark.parametrize(("options", "waits"), [({}, True), ({"waits_for_device": False}, False)])
-def test_a_group_frees_the_pages_of_a_failed_request_after_the_device(options, waits):
+def test_a_group_cannot_be_told_to_free_pages_before_the_device(stage):
+    with pytest.raises(TransferError, match="waits_for_device"):
+        RankGroup(stage.prefill, lambda own: [own], waits_for_device=False)
+
+
+def test_a_group_frees_the_pages_of_a_failed_request_after_the_device():
     with Stage() as stage:
         (source, target), done = stage.ready(), []
-        group = RankGroup(stage.prefill, lambda own: [own], **options)
+        group = RankGroup(stage.prefill, lambda own: [own])
         group.add("r", source).send([0], after=lambda: bool(done))
         source.abort("cancelled")
         assert [each.kind for each in group.step()] == ["failed"]
         until(lambda: source.has_returned_pages, "the end of the transfer")
         before = [each.kind for each in group.step()]
         done.append(True)
-        assert (before, [each.kind for each in group.step()]) == (
-            ([], ["free"]) if waits else (["free"], [])
-        )
+        assert (before, [each.kind for each in group.step()]) == ([], ["free"])
         target.release()

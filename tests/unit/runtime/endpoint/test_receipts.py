@@ -199,6 +199,21 @@ def test_a_prefill_that_has_grown_does_not_serve_half_of_the_heads():
         assert result_of(target) == "Success"
 
 
+def test_a_transfer_fails_if_its_kv_cannot_be_copied_from_the_mirror():
+    def fail_to_copy(pages):
+        raise RuntimeError("device error")
+
+    with Stage() as stage:
+        source, target = stage.ready()
+        stage.decode.host.copy_from_mirror = fail_to_copy
+        source.send([0, 1], last=True)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        assert target.failure == "internal_error"
+        over(source, target)
+        del stage.decode.host.copy_from_mirror
+        stage.served()
+
+
 def test_pages_that_a_write_reads_stay_out_after_an_exception():
     """A later chunk is queued behind the one that raises, and its pages come back twice."""
 
