@@ -15,6 +15,7 @@ import torch
 import transformers
 from transformers.generation import continuous_batching
 
+from kvpoll.engines.identity import weights_digest
 from kvpoll.runtime import KVPool, Layout
 
 PAGE_TOKENS, PAGES, CHUNK_TOKENS = 16, 256, 32
@@ -62,6 +63,7 @@ class Engine:
             "float32",
             rows=32,
             model=self.model.name_or_path,
+            weights=weights_digest(self.model.name_or_path),
         )
         return KVPool.adopt(layout, cache, axes="pages layers kv tokens heads dim")
 

@@ -32,7 +32,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.runtime.pools.layout import ROW_BYTES as ROW_BYTES
-from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -84,8 +83,7 @@ STAMP_DATA_BYTES: Final = STAMP_BYTES - _STAMP.size
 class Stamp(NamedTuple):
     """The engine's description of the weights that have computed a request's KV.
 
-    is_required: they are not those of the layout any more, so a decode that reads no stamps must
-    not get the KV.
+    is_required: a decode that reads no stamps must not get the KV.
     """
 
     data: bytes
@@ -120,7 +118,7 @@ class Offer(NamedTuple):
         if reads_stamps:
             return self.stamp.packed()
         if self.stamp.is_required:
-            raise BadInput(lacks_stamps("decode", "prefill"))
+            raise BadInput(lacks_stamps("decode"))
         return b""
 
     def fitted(self, row_bytes: int) -> AuxRow:
@@ -172,11 +170,11 @@ def unpack_stamp(data: bytes | bytearray | memoryview, row: AuxRow) -> bytes | N
     return stamp if zlib.crc32(stamp) == checksum else b""
 
 
-def lacks_stamps(peer: str, side: str) -> str:
-    """Why a side whose weights were updated refuses a peer without stamps."""
+def lacks_stamps(peer: str) -> str:
+    """Why an engine that compares weights by stamps refuses a peer without them."""
     return (
-        f"the weights of {side} were updated, and {peer} runs kvpoll 0.2.0 or older, "
-        f"which cannot compare them; {side} runs {RELEASE}: upgrade {peer}"
+        f"the layout of {peer} has no stamped, so the weights cannot be compared; "
+        'set it there, or set the option skip_checks to ["weights"]'
     )
 
 

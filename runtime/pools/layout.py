@@ -61,12 +61,12 @@ MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
 DISTINCT_HEADS: Final = "distinct KV heads"
-"""A trait that corrects ``heads`` in a group with one head per rank. Release 0.2.0 gave such a
-group of vLLM the model's number instead of the layers', and its peers still compare that.
+"""A trait that corrects ``heads`` in a group with one head per rank. vLLM's adapter gives such
+a group the model's number instead of the layers', which a peer of 0.9.0 compares.
 """
 
 BLOCK_SIZE: Final = "block size (--block-size)"
-"""A trait that is compared only if one side has no ``block_pages``, as in release 0.5.0."""
+"""A trait that is compared only if one side has no ``block_pages``."""
 
 PAGE_RATIO_MAX: Final = 512
 """The most pages of prefill that may fill one of decode. Each adds to the size of a plan."""

@@ -12,7 +12,7 @@ import json
 import re
 import zlib
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Any, Final
 
 from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
 
@@ -26,11 +26,11 @@ WITHOUT_EFFECT: Final = {
         r"_?name_or_path|_commit_hash|auto_map|(transformers(\.js)?|unsloth)_\w+"
     ),
     "which code runs it": (
-        r"architectures|_(attn|experts)_implementation\w*|use_flash_attn|use_cache"
+        r"_(attn|experts)_implementation\w*|use_flash_attn|use_cache"
         r"|cache_implementation|pretraining_tp|(base_model_)?[tpe]p_plan|ep_size"
     ),
     "how the weights are stored, which are compared themselves": (
-        r"(torch_)?dtype|(quantization|compression)_config|tie_word_embeddings"
+        r"(torch_)?dtype|tie_word_embeddings"
     ),
     "training": (
         r"\w*(dropout|pdrop)\w*|initializer_(range|factor)|gradient_checkpointing"
@@ -52,14 +52,29 @@ WITHOUT_EFFECT: Final = {
 TEXT_MODELS: Final = ("text_config", "llm_config", "language_config")
 """The keys under which a multimodal model repeats the configuration of its text model."""
 
-_IGNORED: Final = re.compile("|".join([*WITHOUT_EFFECT.values(), *TEXT_MODELS]))
+OPTIONAL: Final = ("architectures", "quantization_config", "compression_config")
+"""The keys of ``optional_traits``."""
+
+SAME_CLASS: Final = {
+    "MistralForCausalLM": "LlamaForCausalLM",
+    "MistralForCausalLMMistralFormat": "LlamaForCausalLM",
+}
+"""Architectures that compute the KV as another does, given the same configuration."""
+
+QUANTIZATION_WITHOUT_EFFECT: Final = re.compile(
+    r"version|producer|meta|quantization_status|global_compression_ratio|packed_modules_mapping"
+    r"|modules_to_not_convert|ignore|ignored_layers|exclude_modules"
+)
+"""The keys that name the tool, or the layers that it has left alone, which the tensors show."""
+
+_IGNORED: Final = re.compile("|".join([*WITHOUT_EFFECT.values(), *TEXT_MODELS, *OPTIONAL]))
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
 
 
 def traits(config: Mapping[str, object]) -> list[tuple[str, str]]:
     """Return ``PARTS`` traits. A key is always in the same one, and None counts as absent."""
     parts: list[list[str]] = [[] for _ in range(PARTS)]
-    for path, value in sorted(_settings(config)):
+    for path, value in sorted(_settings(config, _IGNORED)):
         parts[zlib.crc32(path.encode()) % PARTS].append(f"{path}={value}")
     return [
         (TRAIT.format(number, PARTS), _fitted(f"{{{', '.join(part)}}}", MODEL_CHARS_MAX))
@@ -67,13 +82,35 @@ def traits(config: Mapping[str, object]) -> list[tuple[str, str]]:
     ]
 
 
-def _settings(config: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, str]]:
+def optional_traits(config: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Return the traits that count only if both servers have them.
+
+    They decide how equal tensors are read. A server that alone has a quantization has made it from
+    the same tensors while it loaded them, which changes only the rounding.
+    """
+    found = {}
+    if names := config.get("architectures"):
+        found["architectures"] = ", ".join(SAME_CLASS.get(name, name) for name in names)
+    quantization = config.get("quantization_config") or config.get("compression_config")
+    if isinstance(quantization, Mapping):
+        counted = sorted(_settings(quantization, QUANTIZATION_WITHOUT_EFFECT))
+        settings = (f"{path}={value}" for path, value in counted)
+        found["quantization_config"] = f"{{{', '.join(settings)}}}"
+    return [
+        (f"{key} (which the option model skips)", _fitted(text, MODEL_CHARS_MAX))
+        for key, text in found.items()
+    ]
+
+
+def _settings(
+    config: Mapping[str, object], ignored: re.Pattern[str], prefix: str = ""
+) -> Iterator[tuple[str, str]]:
     """Yield the dotted path and the value of each setting that counts."""
     for key, value in config.items():
-        if value is None or _IGNORED.fullmatch(str(key)):
+        if value is None or ignored.fullmatch(str(key)):
             continue
         if isinstance(value, Mapping):
-            yield from _settings(value, f"{prefix}{key}.")
+            yield from _settings(value, ignored, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", _fitted(json.dumps(_plain(value), sort_keys=True), 40)
 

@@ -3,7 +3,8 @@
 A cache of the right shape and the wrong meaning gives wrong tokens and no error. The model's
 settings travel in the layout and are compared before any write (``identify``). The prompt
 (``digest``) travels in the aux row of each transfer, and is compared before decode starts.
-``Weights`` stamps the KV of an engine that embeds the runtime.
+``Weights`` stamps the KV of an engine that embeds the runtime. If its weights never change,
+``weights_digest`` in its layout is enough.
 """
 
 from __future__ import annotations
@@ -14,27 +15,19 @@ import re
 from array import array
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvpoll.engines import configuration
 from kvpoll.engines.weights import checkpoints
 from kvpoll.engines.weights.file_weights import Update as Update
 from kvpoll.engines.weights.file_weights import Weights as Weights
 from kvpoll.engines.weights.file_weights import adapter_weights as adapter_weights
+from kvpoll.engines.weights.file_weights import weights_digest as weights_digest
 from kvpoll.runtime.pools.aux_row import STAMP_BYTES as STAMP_BYTES
-from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
-
-SAMPLED: Final = 256
-"""How many tensors ``Identity.weights`` covers. Only a peer of release 0.2.0 compares it; it has no
-stamps.
-"""
 
 STAMPED: Final = ("weights of the model",)
-"""For ``Layout.stamped``: the traits of ``identify`` that a stamp replaces. An adapter adds its own
-ones.
-"""
+"""For ``Layout.stamped``, which must not be empty in an engine that sends stamps."""
 
-ATTENTION_TENSOR: Final = re.compile(r"attn|attention|mixer")
 ROPE_KEY: Final = re.compile(r"rope|rotary|alibi|position_embedding_type")
 LENGTH_SCALED_ROPE: Final = re.compile(r"'(longrope|su|dynamic)'")
 """The kinds of RoPE whose factors depend on ``max_position_embeddings``."""
@@ -51,46 +44,28 @@ DIGEST_BYTES: Final = 32
 Traits = tuple[tuple[str, str], ...]
 
 
-class Identity(NamedTuple):
-    """Holds ``Layout.weights`` and ``Layout.traits`` of a model, as it is at the start."""
-
-    weights: str
-    traits: Traits
-
-
 def identify(
     given: Mapping[str, Any],
     config: Mapping[str, Any],
     context: int,
-    path: str,
-    revision: str | None = None,
-    cache: str | None = None,
     outer: Mapping[str, Any] | None = None,
-) -> Identity:
-    """Describe the served model. The option ``model`` replaces all of it but the RoPE settings.
+) -> Traits:
+    """Return the ``Layout.traits`` of a model. With the option ``model``, that is only its RoPE.
 
     config: the Hugging Face configuration of its text model, with overrides.
     context: the longest sequence that the server accepts.
-    path: its folder, or its name on Hugging Face.
-    cache: where the engine downloads to.
     outer: the configuration of the whole model, which may have more than the text model.
     """
     rope = ("RoPE configuration", described(_rope(config, context)))
     if given.get("model"):
-        return Identity(weights=str(given["model"])[:MODEL_CHARS_MAX], traits=(rope,))
+        return (rope,)
     math_settings = {key: config[key] for key in config if MATH_KEY.search(key)}
-    traits = [rope, ("model configuration", described(math_settings))]
-    traits += configuration.traits(_other_settings(config, outer))
-    samples = checkpoints.ranges(path, revision, cache)
-    # A fine-tune often changes only some projections of the attention, which an even sample can
-    # miss.
-    attention = checkpoints.head_digest(
-        [tensor for tensor in samples if ATTENTION_TENSOR.search(tensor.name)]
+    return (
+        rope,
+        ("model configuration", described(math_settings)),
+        *configuration.traits(_other_settings(config, outer)),
+        *configuration.optional_traits({**config, **(outer or {})}),
     )
-    if attention:
-        traits.append((STAMPED[0], attention))
-    stride = len(samples) // SAMPLED + 1
-    return Identity(weights=checkpoints.head_digest(samples[::stride]), traits=tuple(traits))
 
 
 def described(settings: Mapping[str, object]) -> str:
@@ -133,7 +108,7 @@ def _rope(config: Mapping[str, Any], context: int) -> dict[str, object]:
 
 @lru_cache(1024)
 def adapter(name: str, path: str, instance: object) -> str:
-    """Name a LoRA adapter as older peers do in a prompt's digest: by its files, or by its name.
+    """Name a LoRA adapter in a prompt's digest: by a sample of its files, or by its name.
 
     instance: changes when it is reloaded.
     """

@@ -38,7 +38,7 @@ def of_vllm(folder, **flags):
 
     flags = {"max_model_len": 2048, "skip_tokenizer_init": True, "enforce_eager": True} | flags
     config = EngineArgs(str(folder), **flags).create_engine_config()
-    return model_identity._identify_model({}, config, config.model_config)
+    return model_identity._identify_model({}, config.model_config)
 
 
 def of_sglang(folder, **flags):
@@ -48,7 +48,7 @@ def of_sglang(folder, **flags):
     from kvpoll.engines.sglang import caches
 
     arguments = ServerArgs(model_path=str(folder), device="cpu", **flags)
-    return caches._identity({}, ModelConfig.from_server_args(arguments), arguments)
+    return caches._identity({}, ModelConfig.from_server_args(arguments))
 
 
 def variations(kind):
@@ -74,11 +74,12 @@ def test_only_a_flag_that_changes_the_kv_changes_the_traits(kind, tmp_path):
     described = of_vllm if IS_VLLM else of_sglang
     plain = described(tmp_path)
     for flags in variations(kind):
-        assert described(tmp_path, **flags) == plain, flags
+        # A trait counts only if both servers have it.
+        assert set(described(tmp_path, **flags)) >= set(plain), flags
 
     changed = {"norm_topk_prob": not getattr(config, "norm_topk_prob", False)}
     if IS_VLLM:
         overridden = described(tmp_path, hf_overrides=changed)
     else:
         overridden = described(tmp_path, json_model_override_args=json.dumps(changed))
-    assert "norm_topk_prob" in str(set(overridden.traits) - set(plain.traits))
+    assert "norm_topk_prob" in str(set(overridden) - set(plain))

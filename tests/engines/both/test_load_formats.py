@@ -1,5 +1,5 @@
 """With each load format, decode serves a prefill of equal weights and refuses one in which a single
-matrix differs.
+value differs.
 
 It runs in the environment of either engine: make test-load-formats.
 """
@@ -55,7 +55,8 @@ def pairs(model, tmp_path_factory):
     replace their decodes.
     """
     tuned, tensors = tmp_path_factory.mktemp("tuned"), load_file(model / "model.safetensors")
-    tensors["model.layers.2.self_attn.k_proj.weight"] *= 1.5
+    values = tensors["model.layers.2.self_attn.k_proj.weight"].view(-1)
+    values[len(values) * 5 // 6] += 1  # No sample has it.
     plain(tensors, shutil.copytree(model, tuned, dirs_exist_ok=True))
     with (
         running(make_pair(model, tmp_path_factory.mktemp("equal"))) as equal,

@@ -195,6 +195,28 @@ def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair
         assert receiver.transfer.wait_pages_returned(30)
 
 
+@pytest.mark.parametrize("allowed", [["127.0.0.1"], ["127.0.0.0/8"]])
+def test_a_retracted_request_goes_only_to_an_allowed_dp_rank(allowed, monkeypatch) -> None:
+    """The bootstrap server and prefill's API are doubles."""
+    from kvpoll.engines.sglang import recompute
+
+    topology = mock.Mock(status=200, **{"body.prefill_http_port": 8000})
+    ranks = [mock.Mock(status=200, **{"body.rank_ip": f"127.0.0.{at}"}) for at in (1, 2)]
+    generate = mock.Mock(side_effect=[(400, b"DP rank 1's listener"), (200, b"")])
+    monkeypatch.setattr(recompute, "ask", mock.Mock(side_effect=[topology, *ranks]))
+    monkeypatch.setattr(recompute, "_generate", generate)
+    receiver = mock.Mock(cause=None, bootstrap_addr="127.0.0.1:8998")
+    receiver.kv_mgr.endpoint.settings.allowed_prefills = allowed
+    recompute.recompute(receiver, {"routed_dp_rank": 1}, load().profile("reference"))
+
+    hosts = [call.args[0].host for call in generate.mock_calls]
+    if allowed == ["127.0.0.1"]:
+        assert hosts == ["127.0.0.1"]
+        assert "not in allowed_prefills" in receiver.recompute_failed.call_args.args[0]
+    else:
+        assert hosts == ["127.0.0.1", "127.0.0.2"] and not receiver.recompute_failed.called
+
+
 def test_decode_gets_only_what_it_has_not_in_its_cache(pair: Pair, other_decode: Any) -> None:
     other_decode("--disaggregation-decode-enable-radix-cache")
     begin = prompt(200, 5)

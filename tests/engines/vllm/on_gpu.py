@@ -159,7 +159,7 @@ def test_layers_that_differ_only_in_their_heads_are_resharded(start, known_to, m
     assert not wrong_after_a_request(start(case, group_by_heads=True))
 
 
-def test_without_the_option_such_layers_keep_the_one_group_of_release_0_2_0(start, caplog):
+def test_without_the_option_such_layers_stay_in_one_group(start, caplog):
     pair = start(Case(layers_with(2, 2, 2, 1), "llama", (2, 2)))
     assert [(each.name, each.layers, each.heads) for _, each in layout_of(pair.decode).groups] == [
         ("", (0, 1, 2, 3), 2)

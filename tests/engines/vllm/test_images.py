@@ -100,18 +100,18 @@ def test_a_failed_load_is_not_computed(pair: VLLMPair) -> None:
 
 
 @pytest.mark.parametrize(
-    "why", ["prompt_logprobs", "used twice", "no room", "no parameters", "release 0.2.0"]
+    "why", ["prompt_logprobs", "used twice", "no room", "no parameters", "no description"]
 )
 def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: str) -> None:
     (asked, told), more = first(pair, "teal"), {"cache_salt": why}
     changed = {
         "no room": {"do_remote_prefill": True, "kv_media": told["kv_media"]},
         "no parameters": None,
-        "release 0.2.0": {key: value for key, value in told.items() if not key.startswith("kv_")},
+        "no description": {key: value for key, value in told.items() if not key.startswith("kv_")},
     }
     if why == "used twice":
         second(pair, asked, told)
-    if why == "release 0.2.0" and pair.policy == "fail":
+    if why == "no description" and pair.policy == "fail":
         with pytest.raises(Refused):
             second(pair, asked, changed[why], **more)
         return
@@ -124,8 +124,7 @@ def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: s
             prompt_logprobs=1 if why == "prompt_logprobs" else None,
         )
     assert (
-        why != "release 0.2.0"
-        or "needs kvpoll 0.3.0 there (0.2.0 returns less" in pair.decode.log.read_text()
+        why != "no description" or "pass on all that prefill returns" in pair.decode.log.read_text()
     )
 
 

@@ -79,7 +79,7 @@ def test_a_later_prompt_that_comes_first_leaves_the_room_to_its_owner(pair, leng
 
 @pytest.mark.parametrize("length", [100, 40], ids=["as long", "shorter"])
 def test_without_the_digest_a_later_prompt_takes_the_room_and_both_are_computed(pair, length):
-    """As with a prefill of kvpoll 0.8.0, or a proxy that drops the key."""
+    """As with a proxy that drops the key."""
     params = computed(pair, FIRST, prompt(100))
     del params["kv_digest"]
     assert not is_loaded(pair, LATER, prompt(length, "later"), params)

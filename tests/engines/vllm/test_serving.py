@@ -236,7 +236,6 @@ def gpu_caches():
         resolve_kv_cache_layout,
     )
 
-    from kvpoll.engines.identity import Identity
     from kvpoll.engines.vllm.caches import Caches
 
     transfer = KVTransferConfig(
@@ -280,7 +279,7 @@ def gpu_caches():
         groups = SimpleNamespace(
             num_blocks=8 * 16 // block, kv_cache_groups=[full_attention(list(tensors), shape)]
         )
-        return Caches(tensors, config, groups, Identity("", ()), (0, tp))
+        return Caches(tensors, config, groups, (), (0, tp))
 
     return model, caches
 

@@ -142,15 +142,20 @@ def test_kv_of_the_old_weights_is_refused_after_both_were_updated(
     assert "weights of the model differs" in refusal(pair, asked, told)
 
 
-def test_a_fine_tune_of_a_few_tokens_is_noticed(
-    pair: VLLMPair, model: Path, tmp_path: Path
+@pytest.mark.parametrize(
+    ("name", "part"),
+    [("embed_tokens", "embeddings"), ("layers.1.self_attn.k_proj", "attention")],
+)
+def test_a_fine_tune_of_one_value_is_noticed(
+    pair: VLLMPair, model: Path, tmp_path: Path, name: str, part: str
 ) -> None:
     tuned = shutil.copytree(model, tmp_path / "tuned")
     tensors = load_file(model / "model.safetensors")
-    tensors["model.embed_tokens.weight"][900:902] *= 2
+    values = tensors[f"model.{name}.weight"].view(-1)
+    values[len(values) // 6] += 1
     save_file(tensors, tuned / "model.safetensors")
     reload(pair.prefill, tuned)
-    assert "they differ in: embeddings;" in refusal(pair)
+    assert f"they differ in: {part};" in refusal(pair)
     reload(pair.decode, tuned)
     assert is_served(pair)
 
@@ -283,6 +288,18 @@ def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwa
         assert (tmp_path / "latest").resolve() == newer and "they differ in" in refusal(pair)
         reload(pair.decode, model)
         assert is_served(pair)
+
+
+def test_a_direct_write_on_one_rank_counts_for_the_whole_server(
+    model: Path, tmp_path: Path
+) -> None:
+    connector = "engines.vllm.injected.updating_connector:KvpollConnector"
+    flags = {"prefill": [*FLAGS, "--tensor-parallel-size", "2"]}
+    with running(VLLMPair(model, tmp_path, connector, None, "fail", flags)) as pair:
+        rpc(pair.prefill, "get_model_inspection")
+        assert is_served(pair)
+        rpc(pair.prefill, "change_one_value")
+        assert "prefill has unknown weights" in refusal(pair)
 
 
 def test_ranks_that_read_only_their_own_experts_match_a_server_that_has_all(tmp_path: Path) -> None:

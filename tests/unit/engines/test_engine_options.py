@@ -77,10 +77,6 @@ def test_a_secret_is_any_bytes_in_a_file_that_can_be_read(tmp_path: Path) -> Non
         options.read({"token_file": str(tmp_path / "nowhere")}, "token")
 
 
-def weights(folder: Path | str, **more: str) -> str:
-    return identity.identify({}, {}, 0, str(folder), **more).weights
-
-
 def write_weights(folder: Path, **files: dict[str, bytes]) -> str:
     """Safetensors files with these tensors in a folder, and what is made of them."""
     folder.mkdir()
@@ -97,7 +93,7 @@ def write_weights(folder: Path, **files: dict[str, bytes]) -> str:
         (folder / f"{file}.safetensors").write_bytes(
             len(said).to_bytes(8, "little") + said + b"".join(tensors.values())
         )
-    return weights(folder)
+    return identity.weights_digest(str(folder))
 
 
 def test_weights_are_the_same_however_they_are_split_and_not_where_one_tensor_differs(
@@ -111,35 +107,18 @@ def test_weights_are_the_same_however_they_are_split_and_not_where_one_tensor_di
     }
     assert known and write_weights(tmp_path / "two", **halves) == known
     assert write_weights(tmp_path / "other", all=tensors | {"layer0": b"0" * 9000}) != known
-    assert write_weights(tmp_path / "none") == weights(tmp_path / "nowhere") == ""
+    for at in (0, 5000, 8999):
+        changed = {"layer7": tensors["layer7"][:at] + b"x" + tensors["layer7"][at + 1 :]}
+        assert write_weights(tmp_path / str(at), all=tensors | changed) != known
 
 
-def differs(*sides: identity.Identity) -> str:
-    """What a prefill and a decode with these identities tell each other."""
-    layouts = [
-        replace(Layout((0,), 4, 16, 1, 8), weights=each.weights, traits=each.traits)
-        for each in sides
-    ]
+def differs(*sides: identity.Traits) -> str:
+    """What a prefill and a decode with these traits tell each other."""
+    layouts = [replace(Layout((0,), 4, 16, 1, 8), traits=each) for each in sides]
     return mismatch(*(Layout.from_bytes(each.to_bytes()) for each in layouts)) or ""
 
 
-def test_a_fine_tune_is_told_apart_although_the_even_sample_misses_its_tensors(
-    tmp_path: Path,
-) -> None:
-    tensors = {
-        f"layers.{number:03}.self_attn.{part}_proj": b"a" * 64
-        for number in range(150)
-        for part in "kv"
-    }
-    tuned = {name: b"b" * 64 if ".v_" in name else data for name, data in tensors.items()}
-    assert write_weights(tmp_path / "base", all=tensors) == write_weights(
-        tmp_path / "tuned", all=tuned
-    )
-    sides = [identity.identify({}, {}, 0, str(tmp_path / name)) for name in ("base", "tuned")]
-    assert "weights of the model differs" in differs(*sides)
-
-
-def test_weights_of_other_formats_count(tmp_path: Path) -> None:
+def test_weights_of_other_formats_count_and_missing_ones_are_an_error(tmp_path: Path) -> None:
     for name, file in (
         ("a", "pytorch_model.bin"),
         ("b", "pytorch_model.bin"),
@@ -147,8 +126,10 @@ def test_weights_of_other_formats_count(tmp_path: Path) -> None:
     ):
         (tmp_path / name).mkdir()
         (tmp_path / name / file).write_bytes(name.encode() * 9000)
-    assert "" != weights(tmp_path / "a") != weights(tmp_path / "b")
-    assert weights(tmp_path / "cut") == ""
+    assert len({identity.weights_digest(str(tmp_path / name)) for name in "ab"}) == 2
+    for name in ("", "cut", "nowhere"):
+        with pytest.raises(BadInput, match="no weights found"):
+            identity.weights_digest(str(tmp_path / name))
 
 
 ROPE = {
@@ -179,19 +160,15 @@ LONG = {"rope_parameters": {"rope_type": "longrope", "original_max_position_embe
     ],
 )
 def test_settings_that_change_the_kv_are_named(
-    prefill: dict, decode: dict, context: int, says: str, tmp_path: Path
+    prefill: dict, decode: dict, context: int, says: str
 ) -> None:
-    sides = [
-        identity.identify({}, *each, str(tmp_path)) for each in ((prefill, 4096), (decode, context))
-    ]
+    sides = [identity.identify({}, *each) for each in ((prefill, 4096), (decode, context))]
     assert differs(*sides).partition(":")[0] == says
-    assert differs(sides[0], identity.Identity("", ())) == "", (
-        "a peer of an earlier release names no traits"
-    )
+    assert differs(sides[0], ()) == "", "a trait counts only if both sides name it"
 
 
-def configured(config: dict, outer: dict | None = None, **given: str) -> identity.Identity:
-    return identity.identify(given, config, 4096, "no-such-folder", outer=outer)
+def configured(config: dict, outer: dict | None = None, **given: str) -> identity.Traits:
+    return identity.identify(given, config, 4096, outer)
 
 
 @pytest.mark.parametrize(
@@ -214,6 +191,34 @@ def test_any_other_key_of_the_configuration_is_compared_and_shown(key, one, othe
     assert key in differs(
         *(configured(ROPE, {"vision_config": {key: each}}) for each in (one, other))
     )
+    assert differs(*(configured(ROPE | {key: each}, model="a") for each in (one, other))) == ""
+
+
+GPTQ = {"quant_method": "gptq", "bits": 4, "checkpoint_format": "gptq"}
+
+
+@pytest.mark.parametrize(
+    ("key", "one", "equal", "other"),
+    [
+        (
+            "architectures",
+            ["LlamaForCausalLM"],
+            ["MistralForCausalLM"],
+            ["LlamaBidirectionalModel"],
+        ),
+        (
+            "quantization_config",
+            GPTQ,
+            GPTQ | {"meta": {"quantizer": "another"}, "packed_modules_mapping": {"qkv": ["q"]}},
+            GPTQ | {"checkpoint_format": "gptq_v2"},
+        ),
+    ],
+)
+def test_how_equal_tensors_are_read_is_compared_if_both_sides_say(key, one, equal, other) -> None:
+    own = configured(ROPE | {key: one})
+    assert differs(own, configured(ROPE | {key: equal})) == differs(own, configured(ROPE)) == ""
+    for peer in (configured(ROPE | {key: other}), configured(ROPE, {key: other})):
+        assert differs(own, peer).startswith(f"{key} (which the option model skips) differs")
     assert differs(*(configured(ROPE | {key: each}, model="a") for each in (one, other))) == ""
 
 

@@ -5,33 +5,31 @@ from __future__ import annotations
 import json
 import math
 import re
-import shutil
-import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from threading import Barrier
-from types import ModuleType, SimpleNamespace
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, TypeVar
 
 import pytest
 import torch
-from support import processes
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 
 from kvpoll.engines import identity, options
 from kvpoll.engines.identity import STAMP_BYTES, STAMPED
 from kvpoll.engines.weights.comparison import LABEL_THEM, NAME_THEM
+from kvpoll.engines.weights.ranks import EVERYTHING, Share
 from kvpoll.engines.weights.stamps import Adapter, Weights, has_prompt
 from kvpoll.engines.weights.tensors import Loaded, sample
 from kvpoll.runtime import KVPoll, TransferError
-from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 
 Tensors = dict[str, torch.Tensor]
+T = TypeVar("T")
 
 
 def tensors(seed: int, count: int) -> Tensors:
@@ -44,9 +42,6 @@ def tensors(seed: int, count: int) -> Tensors:
 
 OLD = tensors(1, 12)
 NEW = tensors(2, 12)
-
-# These have more tensors than ``identity.SAMPLED``, which is all that a checkpoint's identity
-# covers.
 MANY_OLD = tensors(1, 300)
 MANY_NEW = tensors(2, 300)
 
@@ -197,30 +192,45 @@ def test_a_rank_counts_the_layers_and_experts_of_other_ranks() -> None:
     assert "they differ in: experts, other layers;" in problem(stage, start(found))
 
 
-def test_ranks_join_what_they_have_loaded(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    def joined(*shares: Tensors) -> Weights:
-        meeting, offered = Barrier(len(shares), timeout=LIMIT_S), dict[int, Any]()
+def on_ranks(count: int, run: Callable[[Any], T]) -> list[T]:
+    """Call a function with each rank's group, in threads."""
+    meeting, offered = Barrier(count, timeout=LIMIT_S), dict[int, Any]()
 
-        def all_gather_object(found: list[Any], own: Any, rank: int) -> None:
-            offered[rank] = deepcopy(own)
-            meeting.wait()
-            found[:] = [offered[each] for each in sorted(offered)]
-            meeting.wait()
+    def all_gather_object(found: list[Any], own: Any, rank: int) -> None:
+        offered[rank] = deepcopy(own)
+        meeting.wait()
+        found[:] = [offered[each] for each in sorted(offered)]
+        meeting.wait()
 
-        def run(rank: int) -> Weights:
-            loaded = Loaded.of(model := Model(), torch.bfloat16, 300)
-            model.load_weights((name, each.clone()) for name, each in shares[rank].items())
-            loaded.join(SimpleNamespace(world_size=len(shares), cpu_group=rank))
-            return Weights({}, loaded)
+    groups = [
+        SimpleNamespace(world_size=count, rank_in_group=at, cpu_group=at) for at in range(count)
+    ]
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(count) as pool:
+        patch.setattr(torch.distributed, "all_gather_object", all_gather_object)
+        return list(pool.map(run, groups))
 
-        monkeypatch.setattr(torch.distributed, "all_gather_object", all_gather_object)
-        with ThreadPoolExecutor(len(shares)) as pool:
-            return next(pool.map(run, range(len(shares))))
 
+def joined(
+    *shares: Tensors, path: str = "", left: Sequence[Any] = (), is_shared: bool = True
+) -> Weights:
+    """The last rank of a server whose ranks have loaded these tensors."""
+
+    def run(group: Any) -> Weights:
+        share = Share.of(group) if is_shared else EVERYTHING
+        loaded = Loaded.of(model := Model(), torch.bfloat16, 300, share)
+        own = shares[group.rank_in_group]
+        model.load_weights((name, each.clone()) for name, each in own.items())
+        loaded.sample_parameters(left[group.rank_in_group] if left else None, True)
+        loaded.join(group)
+        MODELS[weights := Weights({}, loaded, (path, None, None), group=group)] = model
+        return weights
+
+    return on_ranks(len(shares), run)[-1]
+
+
+def test_ranks_join_what_they_have_loaded(caplog: pytest.LogCaptureFixture) -> None:
     first = {"embed_tokens.weight": NEW["layers.0.mlp"]}
-    assert problem(joined(OLD, first), start(OLD | first)) == "" == caplog.text
+    assert problem(joined(OLD, first, is_shared=False), start(OLD | first)) == "" == caplog.text
     for one in (OLD, NEW):
         assert "they differ in" in problem(joined(OLD, NEW), start(one)), (
             "the files changed between two ranks"
@@ -320,13 +330,13 @@ def test_a_label_stands_for_the_weights_until_they_are_updated() -> None:
 
 
 def test_weights_that_were_not_seen_at_the_start_need_a_label_or_a_version(old: str) -> None:
-    unseen = start({}, path=old, load_format="remote_instance")
+    remote = start({}, path=old, load_format="remote_instance")
     seen = start(MANY_OLD, path=old)
-    assert LABEL_THEM in problem(unseen, seen) and LABEL_THEM in problem(seen, unseen)
+    assert LABEL_THEM in problem(remote, seen) and LABEL_THEM in problem(seen, remote)
     seen.named("v1")
-    assert "only one has a weight version" in problem(unseen, seen)
-    unseen.named("v1")
-    assert problem(unseen, seen) == ""
+    assert "only one has a weight version" in problem(remote, seen)
+    remote.named("v1")
+    assert problem(remote, seen) == ""
     labelled = start({}, {"model": "a"}, old, "remote_instance")
     assert problem(labelled, start(MANY_OLD, {"model": "a"}, old)) == ""
 
@@ -360,7 +370,7 @@ def test_drafts_are_compared_where_both_servers_have_one() -> None:
 
 def adapter(found: Tensors, alpha: float, path: str = "") -> Adapter:
     return Adapter.of(
-        {name: sample(each, torch.bfloat16, name) for name, each in found.items()},
+        {name: sample(each, torch.bfloat16) for name, each in found.items()},
         {"lora_alpha": alpha},
         path,
     )
@@ -385,49 +395,58 @@ def test_an_adapter_is_its_tensors_and_its_scale(old: str) -> None:
 def test_the_longest_stamp_fits() -> None:
     weights = load(start(OLD, left=network()), {"layers.0.fused": NEW["layers.0.mlp"]}, "v" * 500)
     weights.draft = start(NEW)
-    assert (
-        len(weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32))).packed())
-        == STAMP_BYTES - 5
-    )
+    stamp = weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32)))
+    assert len(stamp.packed()) <= STAMP_BYTES
 
 
-def network(tp: int = 1, changed: str = "", quantized: str = "") -> torch.nn.Module:
-    """The first TP rank's share of a model. changed: a matrix with other values. quantized: a
-    module.
+def network(
+    tp: int = 1, changed: str = "", quantized: str = "", rank: int = 0, found: Tensors = OLD
+) -> torch.nn.Module:
+    """A TP rank's share of a model. changed: a matrix with other values. quantized: a module.
+
+    There is one KV head, so every rank has all of k and v. The ranks pad their embeddings.
     """
 
-    def share(name: str, number: int, axis: int = 0) -> torch.Tensor:
-        return (NEW if name == changed else OLD)[f"layers.{number}.mlp"].chunk(tp, axis)[0]
+    def whole(name: str, number: int) -> torch.Tensor:
+        return (NEW if name == changed else found)[f"layers.{number}.mlp"]
 
-    fused = torch.cat([share(name, at) for at, name in enumerate("qkv")])
+    tokens = whole("embed", 4).repeat(2, 1).chunk(tp)[rank]
     model = torch.nn.Module()
     for name, weight in {
-        "attn": fused,
-        "mlp": share("down", 3, 1),
-        "embed": share("embed", 4),
+        "attn": torch.cat([whole("q", 0).chunk(tp)[rank], whole("k", 1), whole("v", 2)]),
+        "mlp": whole("down", 3).chunk(tp, 1)[rank],
+        "embed": torch.cat([tokens, tokens + tp]),
     }.items():
         model.add_module(name, layer := torch.nn.Module())
         layer.weight, layer.quant_method = (
             torch.nn.Parameter(weight),
             object() if name == quantized else None,
         )
-    model.attn.output_partition_sizes = [64 // tp] * 3
+    model.attn.output_partition_sizes = [64 // tp, 64, 64]
+    model.mlp.input_size = 64
+    model.mlp.bias = torch.nn.Parameter(whole("bias", 5)[9])
+    model.embed.shard_indices = SimpleNamespace(
+        org_vocab_start_index=rank * len(tokens), org_vocab_end_index=(rank + 1) * len(tokens)
+    )
     return model
+
+
+def unseen(tp: int, **more: Any) -> Weights:
+    """A server whose loader has bypassed ``load_weights``."""
+    return joined(*[{}] * tp, left=[network(tp, rank=rank, **more) for rank in range(tp)])
 
 
 def test_a_loader_that_bypasses_load_weights_is_checked_by_the_parameters(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     for prefill in (start(OLD, left=network()), start({}, left=network())):
-        assert problem(prefill, start({}, left=network(2))) == "" == caplog.text
+        assert problem(prefill, unseen(2)) == "" == caplog.text
         for changed, part in {
             "v": "attention",
             "down": "other layers",
             "embed": "embeddings",
         }.items():
-            assert f"they differ in: {part};" in problem(
-                prefill, start({}, left=network(2, changed))
-            )
+            assert f"they differ in: {part};" in problem(prefill, unseen(2, changed=changed))
         assert "prefill has replaced the weights" in problem(
             load(prefill, NEW), start({}, left=network())
         )
@@ -473,152 +492,35 @@ def test_a_watched_loader_keeps_its_identity_and_gets_ordinary_tensors() -> None
     assert model.load_weights([("a", given)]) == [("stream", torch.Tensor, True)]
 
 
-def modules_of(commit: str, *names: str) -> dict[str, Any]:
-    """These modules of ``kvpoll.engines`` in a release."""
-    found: dict[str, Any] = {}
-    with pytest.MonkeyPatch.context() as patch:
-        for name in names:
-            command = [
-                "git",
-                "-C",
-                Path(__file__).parent,
-                "show",
-                f"{commit}:src/kvpoll/engines/{name}.py",
-            ]
-            if (source := processes.run(command, status=None)).returncode:
-                pytest.skip("needs a clone")
-            found[name] = ModuleType(f"kvpoll.engines.{name}")
-            patch.setitem(sys.modules, found[name].__name__, found[name])
-            patch.setattr(f"kvpoll.engines.{name}", found[name], raising=False)
-            exec(source.stdout, vars(found[name]))
-    return found
-
-
-@pytest.fixture(scope="module")
-def released() -> Any:
-    """The module of release 0.3.0 that makes and compares stamps."""
-    return modules_of("8503b66d", "checkpoints", "identity")["identity"]
-
-
-def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixture) -> None:
-    release = modules_of("69f41d4e", "checkpoints", "tensors", "stamps")
-    loaded = release["tensors"].Loaded.of(model := Model(), torch.bfloat16, 300)
-    model.load_weights(MANY_OLD.items())
-    older, own = release["stamps"].Weights({}, loaded), start(MANY_OLD, left=network())
-    assert problem(older, own) == problem(own, older) == "" == caplog.text
-    assert problem(unseen := start({}, left=network()), older) == ""
-    assert LABEL_THEM in problem(older, unseen)
-    assert "they differ in" in problem(older, load(own, MANY_NEW)) and "they differ in" in problem(
-        own, older
-    )
-    kinds = torch.bfloat16, torch.float16, torch.float32, torch.float8_e4m3fn, torch.int32
-    whole = torch.rand(99, 101) * 9
-    for tensor in (
-        whole,
-        whole.T,
-        whole[:, 3],
-        whole[0, 0],
-        whole[:0],
-        whole[:20],
-        whole * torch.nan,
+def test_weights_by_files_follow_each_kind_of_update(old: str, new: str, tmp_path: Path) -> None:
+    weights, model = identity.Weights({}, old), Model()
+    peers = {path: identity.Weights({}, path) for path in (old, new)}
+    bad = {"layers.0.mlp": MANY_OLD["layers.0.mlp"] * torch.inf}
+    for found, fields, matching in (
+        ({}, {"is_refused": True}, [old]),
+        (MANY_NEW, {}, [new]),
+        (bad, {}, []),
+        ({}, {"checkpoint": (old, None, None)}, [old]),
+        ({}, {}, []),
+        (MANY_OLD, {}, [old]),
     ):
-        for each in map(tensor.to, kinds):
-            own = sample(each, torch.bfloat16)
-            assert (*own[:3], own.stored[:2]) == release["tensors"].sample(each, torch.bfloat16)
+        with suppress(ValueError), weights.update(model) as update:
+            model.load_weights(found.items())
+            vars(update).update(fields)
+        assert [path for path in peers if not problem(weights, peers[path])] == matching
+        assert [path for path in peers if not problem(peers[path], weights)] == matching
+    with pytest.raises(BadInput, match="no weights found"):
+        identity.Weights({}, str(tmp_path))
+
+    stamp = weights.stamp(None, identity.adapter_weights(old)).data
+    assert weights.problem(stamp, identity.adapter_weights("", MANY_OLD)) is None
+    assert "adapter differs" in str(weights.problem(stamp, identity.adapter_weights(new)))
+    assert "adapter were not found" in str(weights.problem(stamp, ""))
 
 
-def test_the_class_of_0_3_0s_manual_decides_as_it_did(
-    released: Any, old: str, new: str, tmp_path: Path
-) -> None:
-    def story(module: Any) -> list[Any]:
-        weights, peers, model = (
-            module.Weights({}, old),
-            [released.Weights({}, each) for each in (old, new)],
-            Model(),
-        )
-        bad, told = {"layers.0.mlp": MANY_OLD["layers.0.mlp"] * torch.inf}, []
-        from_files = {"checkpoint": (old, None, None)}
-        for found, fields in (
-            ({}, {"is_refused": True}),
-            (MANY_NEW, {}),
-            (bad, {}),
-            ({}, from_files),
-            ({}, {}),
-            (MANY_OLD, {}),
-        ):
-            mark = weights.mark
-            with suppress(ValueError), weights.update(model) as update:
-                model.load_weights(found.items())
-                vars(update).update(fields)
-            told += [
-                (problem(weights, peer), problem(peer, weights), problem(weights, peer, mark))
-                for peer in peers
-            ]
-        adapters = (
-            module.adapter_weights(old),
-            module.adapter_weights("", MANY_OLD),
-            module.adapter_weights(new),
-            "",
-        )
-        with pytest.raises(BadInput, match="no weights found"):
-            module.Weights({}, str(tmp_path))
-        stamp = weights.stamp(None, adapters[0]).data
-        *known, unknown = (weights.problem(stamp, each) for each in adapters)
-        return [*told, *known, unknown.partition(", or ")[0]]  # The second remedy is another one.
-
-    assert story(identity) == story(released)
-
-
-@pytest.mark.parametrize("packaging", ["plain", "unlisted", "bin"])
-def test_a_peer_of_0_3_0_is_served_in_either_role(
-    released: Any, new: str, packaging: str, tmp_path: Path
-) -> None:
-    def problems(own: Weights, older: Any, ours: Any = None, theirs: Any = None) -> list[str]:
-        found = (
-            own.problem(older.stamp(None, theirs).data, ours),
-            older.problem(own.stamp(None, ours).data, theirs),
-        )
-        return [each or "" for each in found]
-
-    offered = MANY_OLD | {"mtp.unused": MANY_NEW["layers.0.mlp"]}
-    path = save(tmp_path / "old", offered)
-    if packaging == "unlisted":
-        shutil.copy(
-            f"{save(tmp_path / 'other', {'original': MANY_OLD['layers.0.mlp']})}/model.safetensors",
-            f"{path}/b.safetensors",
-        )
-    elif packaging == "bin":
-        Path(path, "model.safetensors").rename(f"{path}/pytorch_model.bin")
-    own, older = start(offered, path=path), released.Weights({}, path)
-    own.draft, older.draft = start(MANY_NEW, path=new), released.Weights({}, new)
-    assert (
-        problems(own, older)
-        == problems(own, older, adapter(MANY_NEW, 0), released.adapter_weights(new))
-        == ["", ""]
-    )
-    assert all(
-        "adapter differs" in each
-        for each in problems(own, older, adapter(MANY_OLD, 0), released.adapter_weights(new))
-    )
-    assert all("load the same weights" in each for each in problems(own, released.Weights({}, new)))
-    assert all(
-        "weights of the model differs" in each for each in problems(load(own, MANY_NEW), older)
-    )
-    with older.update(model := Model()):
-        model.load_weights(MANY_NEW.items())
-    assert problems(own, older) == ["", ""]
-    assert all(problems(start(MANY_OLD, path=new), released.Weights({}, new))), (
-        "the files have changed since the load"
-    )
-
-
-def layout(path: str, is_stamped: bool = True) -> dict[str, Any]:
-    """The settings of a server that has started from these files. Without stamps, those of release
-    0.2.0.
-    """
-    weights, traits = identity.identify({}, {}, 0, path)
+def layout(is_stamped: bool = True) -> dict[str, Any]:
     more = {"stamped": STAMPED, "row_bytes": 96 + STAMP_BYTES} if is_stamped else {"row_bytes": 96}
-    return {"layout": replace(LAYOUT, weights=weights, traits=traits, **more)}
+    return {"layout": replace(LAYOUT, **more)}
 
 
 def transferred(stage: Stage, prefill: Weights | None, decode: Weights | None) -> str:
@@ -635,7 +537,7 @@ def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(
     old: str, new: str
 ) -> None:
     prefill, decode = start(MANY_NEW, path=new), start(MANY_OLD, path=old)
-    with Stage(prefill=layout(new), decode=layout(old)) as stage:
+    with Stage(prefill=layout(), decode=layout()) as stage:
         assert "weights of the model differs" in transferred(stage, prefill, decode)
         prefill.named("\N{SNOWMAN}" * 500)
         assert transferred(stage, prefill, load(decode, MANY_NEW)) == ""
@@ -643,16 +545,11 @@ def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(
             stage.ready()[0].send([0, 1], last=True)
 
 
-@pytest.mark.parametrize("older", ["prefill", "decode"])
-def test_a_peer_without_stamps_is_served_until_an_update(old: str, older: str) -> None:
-    own = start(MANY_OLD, path=old)
-    sides = (None, own) if older == "prefill" else (own, None)
-    with Stage(
-        prefill=layout(old, older != "prefill"), decode=layout(old, older != "decode")
-    ) as stage:
-        assert transferred(stage, *sides) == ""
-        load(own, MANY_NEW)
-        found = transferred(stage, *sides)
-        assert f"{older} runs kvpoll 0.2.0 or older" in found and f"runs {RELEASE}" in found
-        load(own, MANY_OLD)
-        assert transferred(stage, *sides) == ""
+@pytest.mark.parametrize("lacking", ["prefill", "decode"])
+def test_a_peer_without_stamps_is_served_only_without_the_check(lacking: str) -> None:
+    with Stage(prefill=layout(lacking != "prefill"), decode=layout(lacking != "decode")) as stage:
+        found = []
+        for own in (start(OLD), start(OLD, {"skip_checks": ["weights"]})):
+            sides = (None, own) if lacking == "prefill" else (own, None)
+            found.append(transferred(stage, *sides))
+    assert f"the layout of {lacking} has no stamped" in found[0] and found[1] == ""

@@ -43,7 +43,7 @@ from kvpoll.engines.sglang.groups import (
     speculation_trait,
 )
 from kvpoll.engines.sglang.updates import served, was_watched
-from kvpoll.engines.weights import stamps, tensors
+from kvpoll.engines.weights import stamps
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES
@@ -83,20 +83,19 @@ def weights_of(
 ) -> stamps.Weights:
     """Describe the loaded weights of the model and of its draft. This is a collective."""
 
-    def describe(config: ModelConfig, loaded: tensors.Loaded) -> stamps.Weights:
-        files = (config.model_path, config.revision, server_args.download_dir)
-        load_format = str(getattr(server_args.load_format, "value", server_args.load_format))
-        return stamps.Weights(given, loaded, files, load_format)
-
+    load_format = str(getattr(server_args.load_format, "value", server_args.load_format))
     target, loaded = served(is_draft=False)
+    group = None
     if was_watched():
+        group = get_parallel().world_group
         is_last_stage = args.pp_rank == get_parallel().pp_size - 1
         loaded.sample_parameters(target, is_last_stage)
-        loaded.join(get_parallel().world_group)
-    weights = describe(model, loaded)
+        loaded.join(group)
+    files = (model.model_path, model.revision, server_args.download_dir)
+    weights = stamps.Weights(given, loaded, files, load_format, group)
     if getattr(args, "kvpoll_draft_pool", None) is not None:
         _, loaded_draft = served(is_draft=True)
-        weights.draft = describe(_draft_model(server_args), loaded_draft)
+        weights.draft = stamps.Weights(given, loaded_draft, load_format=load_format)
     return weights
 
 
@@ -104,7 +103,7 @@ def adopt(
     args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any], is_mla: bool
 ) -> tuple[KVPool, Pages]:
     """Return this rank's buffers as a pool, and the mapping of its page lists. Raises BadInput."""
-    weights, traits = _identity(given, model, server_args)
+    traits = _identity(given, model)
     planes: Planes = {}
     if args.mla_compression_ratios:
         # DeepSeek-V4 has buffers of several sizes, and none per layer.
@@ -131,7 +130,7 @@ def adopt(
         groups = [Group(layout=attention, addresses={}, source=Source(component=None))]
         traits += order_traits(order, get_parallel().attn_tp_size)
     groups.extend(_states(args, model, is_mla))
-    groups.extend(_draft(args, server_args, given))
+    groups.extend(_draft(args, server_args))
     check_complete(args, groups)
 
     for group in groups:
@@ -143,7 +142,6 @@ def adopt(
         more=tuple(group.layout for group in groups[1:]),
         rows=args.aux_data_lens[0] // args.aux_item_lens[0],
         row_bytes=row_bytes,
-        weights=weights,
         model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
         traits=traits + groups[0].layout.traits,
         stamped=identity.STAMPED,
@@ -161,13 +159,10 @@ def _plane(group: Group, address: int) -> torch.Tensor:
     return whole.view(-1, layout.stride)[:, group.offset : group.offset + layout.page_bytes]
 
 
-def _identity(
-    given: dict[str, Any], model: ModelConfig, server_args: ServerArgs
-) -> identity.Identity:
-    files = model.model_path, model.revision, server_args.download_dir
+def _identity(given: dict[str, Any], model: ModelConfig) -> identity.Traits:
     config = model.hf_text_config.to_dict()
     outer = model.hf_config.to_dict()
-    return identity.identify(given, config, model.context_len, *files, outer=outer)
+    return identity.identify(given, config, model.context_len, outer)
 
 
 def _attention_pool(pool: KVCache) -> KVCache:
@@ -403,7 +398,7 @@ def _draft_model(server_args: ServerArgs) -> ModelConfig:
     )
 
 
-def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iterator[Group]:
+def _draft(args: KVArgs, server_args: ServerArgs) -> Iterator[Group]:
     """Yield the groups of the draft model.
 
     They are optional, because a draft without its cache only proposes worse tokens.
@@ -412,7 +407,6 @@ def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iter
     if pool is None:
         return
     model = _draft_model(server_args)
-    weights, _ = _identity(given, model, server_args)
     traits = (
         ("speculative algorithm", str(get_spec().speculative_algorithm)),
         ("draft KV dtype", str(pool.dtype)),
@@ -442,9 +436,7 @@ def _draft(args: KVArgs, server_args: ServerArgs, given: dict[str, Any]) -> Iter
         groups.extend(_paged(draft_state, renumbered, heads, args, component))
 
     for group in groups:
-        layout = replace(
-            group.layout, optional=True, weights=weights, traits=group.layout.traits + traits
-        )
+        layout = replace(group.layout, optional=True, traits=group.layout.traits + traits)
         yield group._replace(layout=layout)
 
 

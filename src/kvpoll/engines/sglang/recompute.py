@@ -17,6 +17,7 @@ from typing import Final
 import requests
 
 from kvpoll.engines.sglang.transfers import Receiver
+from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import ANSWER_BYTES_MAX, BootstrapClient, ask
 from kvpoll.runtime.system.addresses import Address, parse_address
 from kvpoll.spec.protocol import Profile
@@ -35,14 +36,17 @@ def recompute(receiver: Receiver, payload: dict[str, object], profile: Profile) 
     try:
         if receiver.cause is not None:
             return
-        problem = _post(receiver.bootstrap_addr, payload, profile)
+        allowed = AllowedPrefills(receiver.kv_mgr.endpoint.settings.allowed_prefills)
+        problem = _post(receiver.bootstrap_addr, payload, profile, allowed)
         if problem:
             receiver.recompute_failed(problem)
     except Exception as error:  # The executor would keep it in a future that nobody reads.
         receiver.recompute_failed(error)
 
 
-def _post(bootstrap: str, payload: dict[str, object], profile: Profile) -> str | None:
+def _post(
+    bootstrap: str, payload: dict[str, object], profile: Profile, allowed: AllowedPrefills
+) -> str | None:
     """Post to prefill's ``/generate``. Returns what went wrong, or None."""
     reply = ask(BootstrapClient(bootstrap, profile), BootstrapClient.topology)
     if reply.status != 200:
@@ -60,7 +64,9 @@ def _post(bootstrap: str, payload: dict[str, object], profile: Profile) -> str |
             hosts = _hosts_of_dp_ranks(bootstrap, dp + 1, profile)
             if hosts is None:
                 return f"the bootstrap server {bootstrap} does not list DP rank {dp}"
-            api = listener(api, hosts)
+            first, api = api, listener(api, hosts)
+            if api.host != first.host and (problem := allowed.rank_problem(bootstrap, api.host)):
+                return f"the bootstrap server {bootstrap}: {problem}"
             status, start = _generate(api, payload, profile)
     except requests.RequestException as error:
         return f"http://{api}/generate: {type(error).__name__}"

@@ -178,7 +178,7 @@ def _finish_answer(
 ) -> object:
     """Abort the further samples of a prompt whose first sample was rejected.
 
-    A server with kvpoll before 0.6.0 rejects ``n`` > 1, and reports that only for the first room.
+    The other server may have only that sample's room, so nothing else would end them.
     """
     with logged("ending the samples of a rejected prompt"):
         status = out["meta_info"]["finish_reason"].get("status_code")

@@ -16,10 +16,12 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from sglang.srt.runtime_context import get_parallel
+
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
-from kvpoll.engines.weights import stamps, tensors
+from kvpoll.engines.weights import ranks, stamps, tensors
 
 if TYPE_CHECKING:
     import torch
@@ -61,8 +63,9 @@ _created: Final[list[_CreatedModel]] = []
 
 def watch(model: torch.nn.Module, model_config: ModelConfig) -> None:
     """Start recording the tensors that a new model loads."""
-    loaded = tensors.Loaded.of(model, model_config.dtype, model_config.num_hidden_layers)
     is_draft = bool(model_config.is_draft_model)
+    share = None if is_draft else ranks.Share.of(get_parallel().world_group)
+    loaded = tensors.Loaded.of(model, model_config.dtype, model_config.num_hidden_layers, share)
     _created.append(_CreatedModel(is_draft=is_draft, reference=weakref.ref(model), loaded=loaded))
     if len(_created) == 1:
         # The LoRA adapters of the command line are loaded before the backend exists.
@@ -97,7 +100,7 @@ def _take_adapter_tensor(
     **kwargs: object,
 ) -> object:
     """Keep a sample of each tensor on the LoRA adapter that loads it."""
-    vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype, name)
+    vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype)
     return take(adapter, name, tensor, *args, **kwargs)
 
 
@@ -141,7 +144,7 @@ class Updates:
     def discarded(self, keeps_draft: bool) -> None:
         """Treat the weights as unknown until they are loaded again."""
         draft = None if keeps_draft else self._weights.draft
-        self._mark_unknown(filter(None, [self._weights, draft]))
+        self._mark_unknown(filter(None, [self._weights, draft]), is_discarded=True)
 
     def step(self, received: Iterable[BaseReq]) -> None:
         """Treat the weights as unknown after each update, if the updater cannot be hooked."""
@@ -245,7 +248,7 @@ class Updates:
         """Notice when SGLang's weight checker fills the tensors with random numbers."""
         with logged("following the weight checker"):
             if request.action == "reset_tensors":
-                self._mark_unknown(self._selected(updater, request))
+                self._mark_unknown(self._selected(updater, request), is_discarded=True)
         return check(updater, request, *args, **kwargs)
 
     def _record_version(
@@ -260,12 +263,15 @@ class Updates:
         self.set_version(new_version)
         return record(scheduler, new_version, **kwargs)
 
-    def _mark_unknown(self, affected: Iterable[stamps.Weights]) -> None:
+    def _mark_unknown(self, affected: Iterable[stamps.Weights], is_discarded: bool = False) -> None:
         """Mark these weights as unknown, and check the open transfers again."""
         with logged("preparing for a weight update"):
             self._before()
         for weights in affected:
-            weights.overwritten()
+            if is_discarded:
+                weights.discarded()
+            else:
+                weights.overwritten()
         self._changed()
 
     def _changed(self) -> None:

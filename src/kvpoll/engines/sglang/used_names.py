@@ -319,7 +319,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.configs.model_config:ModelConfig", "is_draft_model"),
         Mention("srt.layers.amx_utils", "use_intel_amx_backend"),
         Use("srt.layers.linear:ColumnParallelLinear", "output_partition_sizes"),
-        Use("srt.layers.linear:LinearBase", "quant_method"),
+        Use("srt.layers.linear:LinearBase", "quant_method input_size"),
         Use("srt.layers.vocab_parallel_embedding:VocabParallelEmbedding", "shard_indices"),
         Use(
             "srt.layers.vocab_parallel_embedding:VocabParallelEmbeddingShardIndices",

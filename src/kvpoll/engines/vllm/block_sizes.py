@@ -21,7 +21,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines import identity
-from kvpoll.engines.uses import release_of
 from kvpoll.engines.vllm import kinds
 from kvpoll.engines.vllm.releases import Group
 from kvpoll.runtime import DecodeTransfer, Layout
@@ -62,9 +61,6 @@ A model without windows has its ``token_rules.Offer`` there instead.
 EQUAL: Final = "equal"
 """Stands for the ``of_windows`` of a prefill that pads no window."""
 
-PADS_UNREPORTED: Final = (0, 6)
-"""The one release of kvpoll that pads windows, and has no sizes in the aux row."""
-
 
 def may_differ(config: VllmConfig, groups: Sequence[Group], worker: Worker | None) -> bool:
     """Return whether this server's peer may have another block size."""
@@ -85,13 +81,10 @@ def of_windows(groups: Sequence[Group]) -> str:
 
 
 def of_prefill(transfer: DecodeTransfer) -> str:
-    """Return the ``of_windows`` of a finished load's prefill, ``EQUAL``, or "" if unknown."""
+    """Return the ``of_windows`` of a finished load's prefill, or ``EQUAL``."""
     row = transfer.aux()
     if row is not None and len(row.payload) > identity.DIGEST_BYTES:
         return row.payload[identity.DIGEST_BYTES :].decode("ascii", "replace")
-    release = transfer.prefill_release()
-    if release is None or release_of(release)[:2] == PADS_UNREPORTED:
-        return ""
     return EQUAL
 
 

@@ -45,9 +45,6 @@ DRAFT: Final = "draft_model."
 UNQUANTIZED: Final = ("auto", "float16", "bfloat16", "float32")
 """The values of ``--kv-cache-dtype`` that the dtype of a tensor describes fully."""
 
-DRAFT_WEIGHTS: Final = "draft model (--speculative-config)"
-"""The trait by which release 0.2.0 compares the draft model."""
-
 STATE: Final = "Mamba state"
 """The trait with the shapes of one rank's state."""
 
@@ -56,7 +53,7 @@ INDEXER: Final = "format of the index (indexer_kv_dtype in --attention-config)"
 
 GROUP_BY_HEADS: Final = "group_by_heads"
 """The option that separates layers with different numbers of KV heads even where a rank has one
-head of each. It is off by default, because peers of release 0.2.0 have them in one group.
+head of each. It is off by default, because a peer of 0.9.0 has them in one group unless it is set.
 """
 
 _Order = Literal["HND", "NHD"]
@@ -100,7 +97,7 @@ class Caches:
     """Describes one worker's KV caches. Raises BadInput for one that cannot be transferred.
 
     * tensors: each layer's cache, as [kernel blocks, heads of this rank, tokens, content].
-    * model: the model's identity, to which the traits of the caches are added.
+    * model: the model's traits, to which those of the caches are added.
     * tp: this worker's TP rank, and the TP size.
     """
 
@@ -109,7 +106,7 @@ class Caches:
         tensors: Mapping[str, torch.Tensor],
         vllm_config: VllmConfig,
         config: KVCacheConfig,
-        model: identity.Identity,
+        model: identity.Traits,
         tp: tuple[int, int],
         group_by_heads: bool = False,
         worker: Worker | None = None,
@@ -162,7 +159,7 @@ class Caches:
             for layer, view in views.items():
                 self._planes[numbers[layer], layout.parts[0]] = view
 
-    def _join_parts(self, model: identity.Identity) -> Layout:
+    def _join_parts(self, model: identity.Traits) -> Layout:
         """Return the pool's layout: the first group, with the others and all traits attached."""
         cache_dtype = self._config.cache_config.cache_dtype.removesuffix("_e4m3")
         quantized = f"{cache_dtype} KV, " if cache_dtype not in UNQUANTIZED else ""
@@ -173,10 +170,9 @@ class Caches:
             more=tuple(part.layout for part in self._parts[1:]),
             rows=ROWS,
             row_bytes=ROW_BYTES + payload_bytes + identity.STAMP_BYTES,
-            stamped=(*identity.STAMPED, DRAFT_WEIGHTS),
-            weights=model.weights,
+            stamped=identity.STAMPED,
             model=f"{num_layers} layers, {quantized}vLLM {releases.version()}",
-            traits=(*model.traits, *self._traits.items(), *self._parts[0].layout.traits),
+            traits=(*model, *self._traits.items(), *self._parts[0].layout.traits),
             per_rank_traits=(STATE,) if STATE in self._traits else (),
         )
 

@@ -31,7 +31,7 @@ def describe_rooms(params: Json, rooms: Sequence[int], by_room: Mapping[int, obj
 def select_further_room(params: Json, index: int) -> None:
     """On decode, have vLLM compare a sample's KV with the checksums of a further room.
 
-    A prefill of kvpoll 0.5.0 does not give them. vLLM then compares with those that it has.
+    A proxy may have dropped them. vLLM then compares with those that it has.
     """
     further = params.get(MORE_KEY)
     if isinstance(further, list) and index < len(further):

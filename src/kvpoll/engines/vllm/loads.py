@@ -73,7 +73,7 @@ class Load:
       cache.
     * fallback_cause: the failure cause to count when the request computes its prompt instead.
     * adapter: what stands for the LoRA adapter in prefill's digest of the prompt.
-    * window_blocks: prefill's block sizes. Its own report replaces those of the parameters.
+    * window_blocks: prefill's block sizes, which come with the KV.
     * hit_blocks: the result of ``Padding.before_load``.
     * refusal: why the prompt must not be computed after a failed load, or "" if it may be.
     * offer: see ``WorkerMetadata.offers``.
@@ -161,12 +161,7 @@ class Loads:
         rid = request.request_id
         prompt = request.prompt_token_ids or []
         tokens = asked.covered(len(prompt), self._held_back)
-        load = Load(
-            room=asked.room,
-            tokens=tokens,
-            adapter=asked.adapter,
-            window_blocks=asked.window_blocks,
-        )
+        load = Load(room=asked.room, tokens=tokens, adapter=asked.adapter)
         self.loads[rid] = load
         if self._is_behind_rust and self._is_later_prompt(request, asked, tokens):
             return

@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     from vllm.config import ModelConfig, VllmConfig
 
 
-def identify(given: Mapping[str, Any], vllm_config: VllmConfig) -> identity.Identity:
+def identify(given: Mapping[str, Any], vllm_config: VllmConfig) -> identity.Traits:
     """Describe the target model, the draft model and their attention backends.
 
     Only a server with a draft model names its traits, so one side alone may have such a model.
 
     * given: the connector's options.
     """
-    target = _identify_model(given, vllm_config, vllm_config.model_config)
+    target = _identify_model(given, vllm_config.model_config)
     layers = list(vllm_config.compilation_config.static_forward_context)
     target_layers = [name for name in layers if not caches.is_draft(name, vllm_config)]
     target_backends = _backend_names(vllm_config, target_layers)
@@ -36,22 +36,15 @@ def identify(given: Mapping[str, Any], vllm_config: VllmConfig) -> identity.Iden
 
     speculation = vllm_config.speculative_config
     if releases.has_draft_layers(speculation):
-        draft = _identify_model(given, vllm_config, speculation.draft_model_config)
-        traits[caches.DRAFT_WEIGHTS] = f"{speculation.method} {draft.weights}"[:200]
         traits["method of the draft model (--speculative-config)"] = str(speculation.method)
-    return identity.Identity(weights=target.weights, traits=(*target.traits, *traits.items()))
+    return (*target, *traits.items())
 
 
-def _identify_model(
-    given: Mapping[str, Any], vllm_config: VllmConfig, model_config: ModelConfig
-) -> identity.Identity:
+def _identify_model(given: Mapping[str, Any], model_config: ModelConfig) -> identity.Traits:
     return identity.identify(
         given,
         config=model_config.hf_text_config.to_dict(),
         context=model_config.max_model_len,
-        path=model_config.model,
-        revision=model_config.revision,
-        cache=vllm_config.load_config.download_dir,
         outer=model_config.hf_config.to_dict(),
     )
 

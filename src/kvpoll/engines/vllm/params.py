@@ -2,23 +2,21 @@
 
 Routers decode and encode this JSON again. Go and JavaScript keep numbers as 64-bit floats,
 protobuf's ``Struct`` also prints them as floats, and Lua keeps 14 digits. So the room travels as
-text (``room_id``). It is also given as a number (``room``), which is all that a decode of 0.1.0
-reads, and prefill draws rooms that survive as one.
+text (``room_id``). It is also given as a number (``room``), and prefill draws rooms that survive as
+one.
 
-From 0.3.0 on, prefill also describes what it has computed. An older decode ignores these keys:
+Prefill also describes what it has computed:
 
 * ``kv_tokens``: how many tokens of the prompt the KV covers;
 * ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no
-  room. From 0.7.0 on, it is an empty list for the text prompts of a model that takes media;
+  room. It is an empty list for the text prompts of a model that takes media;
 * ``more_room_ids``: the rooms of further samples of the prompt;
 * ``more_kv_checksums``: vLLM's checksums of their KV, if it computes any (``checksums``);
 * ``early_token``: what prefill has generated, if it had shortened the prompt;
-* ``kv_adapter``, from 0.4.0 on: what stands for the LoRA adapter in the prompt's digest;
-* ``kv_window_blocks``, from 0.6.0 on: the block sizes of the sliding windows, if there are any.
-  From 0.7.0 on they also come with the KV, so only a peer of 0.6.0 needs this key;
+* ``kv_adapter``: what stands for the LoRA adapter in the prompt's digest;
 * ``prompt_token_ids``, with the option ``tokenize_once``: a chat's prompt, which vLLM itself reads;
-* ``kv_digest``, from 0.9.0 on, for what may be the first prompt of a list: the start of its digest,
-  by which the list's other prompts learn on any DP rank that the room is not theirs.
+* ``kv_digest``, for what may be the first prompt of a list: the start of its digest, by which
+  the list's other prompts learn on any DP rank that the room is not theirs.
 
 A proxy may drop any key. So the absence of one must never be taken as a fact about prefill.
 """
@@ -41,7 +39,6 @@ DRAWN_BELOW: Final = 10**14
 
 FLOAT_EXACT_MAX: Final = 2**53
 
-WINDOW_BLOCKS: Final = "kv_window_blocks"
 DIGEST: Final = "kv_digest"
 
 ADDRESS_MAX: Final = 300
@@ -55,8 +52,7 @@ class Params(NamedTuple):
     * loads: ``do_remote_prefill`` is set, so this server is its decode.
     * room: the room, or 0 if the request names none.
     * bootstrap: the address of prefill's bootstrap server.
-    * tokens, more_rooms, early_token, adapter, window_blocks, digest: the keys that the module
-      describes.
+    * tokens, more_rooms, early_token, adapter, digest: the keys that the module describes.
     """
 
     sends: bool = False
@@ -67,7 +63,6 @@ class Params(NamedTuple):
     more_rooms: tuple[int, ...] = ()
     early_token: int | None = None
     adapter: str = ""
-    window_blocks: str = ""
     digest: str = ""
 
     def covered(self, prompt_tokens: int, held_back: int) -> int:
@@ -180,7 +175,6 @@ def read(given: object, role: str) -> Params:
         more_rooms=more_rooms,
         early_token=early_token,
         adapter=adapter,
-        window_blocks=str(given.get(WINDOW_BLOCKS) or ""),
         digest=str(given.get(DIGEST) or ""),
     )
 

@@ -7,17 +7,19 @@ little, and changes the loader only in the workers of a server that uses kvpoll.
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.watch import VARIABLE as WATCH_VARIABLE
+from kvpoll.engines.weights import ranks
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
     from kvpoll.engines.weights.tensors import Loaded
+
+_created_models: Final = itertools.count()
 
 
 @functools.cache
@@ -82,8 +86,20 @@ def _create(
 ) -> torch.nn.Module:
     model = call(vllm_config, *args, **kwargs)
     with logged("watching the weights"):
-        watch(model, kwargs.get("model_config") or vllm_config.model_config)
+        model_config = kwargs.get("model_config") or vllm_config.model_config
+        watch(model, model_config, _share_of_next_model(vllm_config))
     return model
+
+
+def _share_of_next_model(config: VllmConfig) -> ranks.Share | None:
+    """Return the tensors that this rank sums, which is none for a draft model."""
+    is_first = next(_created_models) == 0
+    if config.speculative_config is not None and not is_first:
+        return None
+    if getattr(config.parallel_config, "enable_ep_weight_filter", False):
+        return ranks.EVERYTHING  # The other ranks never see this one's experts.
+    groups = import_module("vllm.distributed.parallel_state")
+    return ranks.Share.of(groups.get_tp_group(), groups.get_pp_group())
 
 
 def _process(
@@ -106,8 +122,12 @@ def sample_parameters(model: torch.nn.Module, model_config: ModelConfig) -> None
         watch(model, model_config).sample_parameters(model, is_last_stage)
 
 
-def watch(model: torch.nn.Module | None, model_config: ModelConfig) -> Loaded:
+def watch(
+    model: torch.nn.Module | None,
+    model_config: ModelConfig,
+    share: ranks.Share | None = ranks.EVERYTHING,
+) -> Loaded:
     """Return the record of what a model has loaded since the first call."""
     from kvpoll.engines.weights.tensors import Loaded
 
-    return Loaded.of(model, model_config.dtype, releases.layer_count(model_config))
+    return Loaded.of(model, model_config.dtype, releases.layer_count(model_config), share)

@@ -20,7 +20,6 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import params, releases
 from kvpoll.engines.vllm.params import MediaItem
 from kvpoll.engines.vllm.patches import PATCHES
-from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -80,7 +79,7 @@ def media_items(request: Request) -> list[MediaItem]:
 
 
 def adapter(request: Request) -> str:
-    """Return a request's LoRA adapter as older peers have it in the digest; "" without one.
+    """Return a request's LoRA adapter as the prompt's digest has it; "" without one.
 
     Its weights are compared separately (``engines.weights``).
     """
@@ -179,8 +178,7 @@ def inputs(
         end = max([placeholders_end(request, vllm_config, outside=own), *ends])
         why = (
             "the prompt has media that decode lacks, and kv_transfer_params do not describe "
-            "them; pass on all that prefill returns, "
-            f"which needs kvpoll 0.3.0 there (0.2.0 returns less; decode has {RELEASE})"
+            "them; pass on all that prefill returns"
         )
         return Inputs(items=own, missing_end=end, why=why)
     if not fakes and len(real) >= len(computed):

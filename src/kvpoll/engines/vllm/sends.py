@@ -237,8 +237,6 @@ class Sends:
                 response.setdefault("kv_media", [])
             if rust_frontend.may_be_first_prompt(rid):
                 response[params.DIGEST] = params.short_digest(samples.digest)
-            if self._window_blocks:
-                response[params.WINDOW_BLOCKS] = self._window_blocks
             if send.chat_prompt is not None:
                 response["prompt_token_ids"] = send.chat_prompt
             amend = partial(samples.exchange_checksums, own_room=send.room, named_rooms=rooms)

@@ -267,7 +267,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("distributed.parallel_state", "get_ep_group"),
         Use("lora.layers.base_linear:BaseLinearLayerWithLoRA", "base_layer"),
         Use("model_executor.layers.linear:ColumnParallelLinear", "output_partition_sizes"),
-        Use("model_executor.layers.linear:LinearBase", "quant_method"),
+        Use("model_executor.layers.linear:LinearBase", "quant_method input_size"),
         Use(
             "model_executor.layers.vocab_parallel_embedding:VocabParallelEmbedding", "shard_indices"
         ),

@@ -5,7 +5,7 @@
 * ``start_weight_update``, ``update_weights`` and ``finish_weight_update``: the tensors are sampled,
   if the backend passes them all to ``load_weights``.
 * Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A change
-  makes the weights unknown.
+  on any rank makes the weights unknown.
 * Sleep at level 2: the weights are unknown until they are loaded again.
 * A new weight version: the engine core passes it on to the workers.
 * Loading a LoRA adapter: its files are sampled, and count if they stay the same during the load.
@@ -124,10 +124,15 @@ class Updates:
                 "kvpoll has not seen vLLM load the weights; if VLLM_PLUGINS is set, "
                 "add kvpoll to it"
             )
+        if model_config is not self._config.model_config:
+            draft = plugin.watch(model, model_config, share=None)
+            return stamps.Weights(given, draft, load_format=str(load.load_format))
         loaded = plugin.watch(model, model_config)
-        if model is not None and model_config is self._config.model_config:
+        group = None
+        if model is not None:
+            group = parallel_state.get_tp_group()
             plugin.sample_parameters(model, model_config)
-            loaded.join(parallel_state.get_tp_group())
+            loaded.join(group)
             loaded.join(parallel_state.get_pp_group())
             # A rank that is added later would join alone.
             is_elastic = getattr(parallel, "enable_elastic_ep", False)
@@ -135,7 +140,7 @@ class Updates:
             if is_filtered and parallel.enable_expert_parallel and model_config.is_moe:
                 loaded.join(parallel_state.get_ep_group())
         files = model_config.model, model_config.revision, load.download_dir
-        return stamps.Weights(given, loaded, files, str(load.load_format))
+        return stamps.Weights(given, loaded, files, str(load.load_format), group)
 
     # -- transfers
 
@@ -264,7 +269,7 @@ class Updates:
         level = args[0] if args else kwargs.get("level", 1)
         if level > 1:  # Level 1 offloads the weights, and level 2 discards them.
             for weights, _ in self._models():
-                weights.overwritten()
+                weights.discarded()
         return call(*args, **kwargs)
 
     def wake_up(
@@ -298,20 +303,25 @@ class Updates:
         """Take checksums, because unknown code is about to run in the worker."""
         self.checksums = self._checksums()
 
-    def after_rpc(self) -> None:
-        """Mark the weights as unknown if the RPC has changed them without loading a tensor."""
+    def after_rpc(self) -> list[int]:
+        """Return the indices of the models that the RPC has changed without loading a tensor."""
         before = self.checksums
         self.checksums = None
-        if before is None:
-            return
-        after = self._checksums()
-        if after is None:
-            return
-        for (weights, _), old, new in zip(self._models(), before, after, strict=False):
+        after = None if before is None else self._checksums()
+        if before is None or after is None:
+            return []
+        changed = []
+        for index, (old, new) in enumerate(zip(before, after, strict=False)):
             old_mark, old_checksums = old
             new_mark, new_checksums = new
             if old_mark == new_mark and old_checksums != new_checksums:
-                weights.overwritten()
+                changed.append(index)
+        return changed
+
+    def overwritten(self, index: int) -> None:
+        """Mark a model's weights as unknown, because ``after_rpc`` has listed it on some rank."""
+        weights, _ = self._models()[index]
+        weights.overwritten()
 
     def named(self, version: str) -> None:
         """Record the version that the operator has given to the weights."""
@@ -351,9 +361,10 @@ def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
 def follow_engine_core(core: EngineCore) -> None:
     """Tell the workers about the RPCs and the weight versions that reach vLLM's ``EngineCore``."""
 
-    def call_workers(name: str, *arguments: str) -> None:
+    def call_workers(name: str, *arguments: object) -> list[Any]:
         with logged("following the weights"):
-            core.model_executor.collective_rpc(_in_worker, args=(name, *arguments))
+            return list(core.model_executor.collective_rpc(_in_worker, args=(name, *arguments)))
+        return []
 
     def collective_rpc(
         call: Callable[..., object], method: object, *args: object, **kwargs: object
@@ -364,7 +375,9 @@ def follow_engine_core(core: EngineCore) -> None:
         try:
             return call(method, *args, **kwargs)
         finally:
-            call_workers("after_rpc")
+            # A decode rank gets the stamp of one prefill rank, whose own share may be unchanged.
+            for index in set().union(*filter(None, call_workers("after_rpc"))):
+                call_workers("overwritten", index)
 
     def set_weight_version(call: Callable[..., object], weight_version: str) -> object:
         call_workers("named", weight_version)
@@ -386,27 +399,21 @@ def _described_adapter(
         if file.suffix == ".safetensors"
         else torch.load(file, "cpu", weights_only=True)
     )
-    samples = {name: tensors.sample(tensor, dtype, name) for name, tensor in found.items()}
+    samples = {name: tensors.sample(tensor, dtype) for name, tensor in found.items()}
     return stamps.Adapter.of(samples, json.loads(config), path)
 
 
-def _in_worker(worker: Worker, name: str, *arguments: str) -> None:
+def _in_worker(worker: Worker, name: str, *arguments: object) -> object:
     with logged("following the weights"):
         updates = getattr(worker, "kvpoll_updates", None)
         if updates is not None:
-            getattr(updates, name)(*arguments)
+            return getattr(updates, name)(*arguments)
+    return None
 
 
-def _checksum(parameter: torch.Tensor) -> tuple[checkpoints.Sample, int | None]:
-    """Return a sample, and the sum of all words, which also shows a change of a few values.
-
-    Neither copies the tensor.
-    """
+def _checksum(parameter: torch.Tensor) -> checkpoints.Sample:
+    """Return a parameter's sample and checksum. Reading it in the order of memory avoids a copy."""
     dense = parameter.data.permute(
         sorted(range(parameter.ndim), key=parameter.stride, reverse=True)
     )
-    sample = tensors.sample(dense, dense.dtype).stored
-    try:
-        return sample, int(dense.view(-1).view(torch.int64).sum())
-    except RuntimeError:  # Its size is no multiple of a word, or it has no data.
-        return sample, None
+    return tensors.sample(dense, dense.dtype).stored

@@ -132,7 +132,7 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     * pin: blocks that prefill may still write (``statemachine.scheduling.pins``).
     * unpin: pinned blocks that no write can reach any more.
     * duplicates: see ``Scheduler.duplicates``.
-    * window_blocks: the ``block_sizes.of_prefill`` of the loads that have succeeded, if known.
+    * window_blocks: the ``block_sizes.of_prefill`` of the loads that have succeeded.
     * mismatched: the loads that have failed with one of ``PROMPT_MISMATCHES``.
     * offers: prefill's first token of the loads that have succeeded, or why it cannot be used.
     """
@@ -633,8 +633,8 @@ class DecodeWorker(Worker[DecodeTransfer]):
         if transfer.absent_layers:
             blocks, _ = self.awaited[rid]
             self.caches.clear(blocks, transfer.absent_layers)
-        if self.caches.has_windows and (sizes := block_sizes.of_prefill(transfer)):
-            self._next_report().window_blocks[rid] = sizes
+        if self.caches.has_windows:
+            self._next_report().window_blocks[rid] = block_sizes.of_prefill(transfer)
         transfer.commit()
         transfer.release()
 

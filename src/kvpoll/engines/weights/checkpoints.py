@@ -1,10 +1,9 @@
-"""Samples a checkpoint's files."""
+"""Reads a checkpoint's files, for the sample and the checksum of each tensor."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-import math
 import os
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -16,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from kvpoll.engines.weights import rows
+from kvpoll.engines.weights import checksums, ranks
 
 RANGES: Final = 256
 """Into how many ranges a file without named tensors is cut."""
@@ -24,9 +23,12 @@ RANGES: Final = 256
 HEAD_BYTES: Final = 4096
 """How much of a range ``head_digest`` reads."""
 
+PIECES: Final = 4
+"""A sample is this many pieces, spread evenly from the beginning to the end."""
+
 PIECE_BYTES: Final = 1024
 
-ROWS_DIGEST_BYTES: Final = 6
+FULL_DIGEST_BYTES: Final = 6
 
 READERS: Final = 16
 """How many files are read at a time. On a network file system, the reads mostly wait."""
@@ -59,7 +61,6 @@ class Range(NamedTuple):
     file: Path
     begin: int
     end: int
-    shape: tuple[int, ...] = ()
 
     @property
     def nbytes(self) -> int:
@@ -70,12 +71,12 @@ class Sample(NamedTuple):
     """Describes a tensor as it is stored.
 
     * digest: covers its pieces; b"" if its contents are unknown.
-    * rows: its ``rows.digest``, or b"" if it needs none.
+    * checksum: covers all of its bytes; b"" if it was not summed.
     """
 
     nbytes: int
     digest: bytes
-    rows: bytes = b""
+    checksum: bytes = b""
 
 
 UNKNOWN_SAMPLE: Final = Sample(nbytes=0, digest=b"")
@@ -116,7 +117,7 @@ def ranges(path: str, revision: str | None = None, cache: str | None = None) -> 
 
 
 def head_digest(spans: list[Range]) -> str:
-    """Return the digest of release 0.2.0, which reads the beginning of each range.
+    """Return a digest of the beginning of each range.
 
     It is "" if there are no ranges, or if they cannot be read.
     """
@@ -133,34 +134,57 @@ def head_digest(spans: list[Range]) -> str:
     return heads.hexdigest()[:12]
 
 
-def of_files(spans: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Sample]:
+def of_files(
+    spans: list[Range], loaded: Mapping[str, Sample], group: ranks.RankGroup | None = None
+) -> dict[str, Sample]:
     """Return the sample of every tensor in these ranges, by name. Empty if they cannot be read.
 
-    loaded: the samples that the engine has taken in. Those of the same size as in the files
-    prevail, because the files may have changed since.
+    * loaded: the samples that the engine has taken in. Those of the same size as in the files
+      prevail, because the files may have changed since.
+    * group: the ranks that share the reading. With it, this is a collective.
     """
     name_counts = Counter(span.name for span in spans)
     sizes = {span.name: span.nbytes for span in spans if name_counts[span.name] == 1}
-    samples = {name: known for name, known in loaded.items() if known.nbytes == sizes.get(name)}
+    samples = {
+        name: known
+        for name, known in loaded.items()
+        if known.nbytes == sizes.get(name) and (known.checksum or not known.digest)
+    }
     unread = [span for span in spans if span.name not in samples]
     unread.sort(key=attrgetter("file", "begin"))
-    by_file = [list(group) for _, group in groupby(unread, attrgetter("file"))]
-    try:
-        with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
-            for name, new in chain.from_iterable(pool.map(_sample_file, by_file)):
-                if name in samples:  # Several ranges have this name, as with ``WHOLE``.
-                    known = samples[name]
-                    both = sample(new.nbytes, (known.digest, new.digest))
-                    samples[name] = both._replace(rows=rows.digest((known.rows, new.rows)))
-                else:
-                    samples[name] = new
-    except OSError:
-        return {}
+    by_span = {} if group is None else _read_together(unread, group)
+    # A rank on another node may lack some of these files.
+    by_span |= _read([span for span in unread if span not in by_span])
+    for span in unread:
+        if span not in by_span:
+            return {}
+        new = by_span[span]
+        if span.name in samples:  # Several ranges have this name, as with ``WHOLE``.
+            known = samples[span.name]
+            checksum = hashlib.sha256(known.checksum + new.checksum).digest()[:16]
+            new = sample(new.nbytes, (known.digest, new.digest))._replace(checksum=checksum)
+        samples[span.name] = new
     return samples
 
 
+def _read_together(spans: list[Range], group: ranks.RankGroup) -> dict[Range, Sample]:
+    share = ranks.Share.of(group)
+    own = _read([span for span in spans if share.has(f"{span.file.name} {span.name}")])
+    return dict(chain.from_iterable(each.items() for each in ranks.gathered(own, group)))
+
+
+def _read(spans: list[Range]) -> dict[Range, Sample]:
+    """Read ranges that are sorted by file. The result is empty if one cannot be read."""
+    by_file = [list(of_file) for _, of_file in groupby(spans, attrgetter("file"))]
+    try:
+        with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
+            return dict(chain.from_iterable(pool.map(_read_file, by_file)))
+    except OSError:
+        return {}
+
+
 def digest(samples: Mapping[str, Sample], more: str = "") -> str:
-    """Return the digest of release 0.3.0 for these samples, and for the settings ``more``.
+    """Return a digest of these samples, without their checksums, and of the settings ``more``.
 
     It is "" if there are no samples, or if one is unknown.
     """
@@ -170,12 +194,12 @@ def digest(samples: Mapping[str, Sample], more: str = "") -> str:
     return hashlib.sha256(msgspec.msgpack.encode([counted, more])).hexdigest()[:16]
 
 
-def digest_with_rows(samples: Mapping[str, Sample]) -> bytes:
-    """Return a digest that also covers the samples' ``rows``; b"" where ``digest`` is ""."""
+def full_digest(samples: Mapping[str, Sample]) -> bytes:
+    """Return a digest that also covers the checksums; b"" if a sample or a checksum is unknown."""
     counted = _counted(samples)
-    if not counted:
+    if not counted or not all(sampled.checksum for _, sampled in counted):
         return b""
-    return hashlib.sha256(msgspec.msgpack.encode(counted)).digest()[:ROWS_DIGEST_BYTES]
+    return hashlib.sha256(msgspec.msgpack.encode(counted)).digest()[:FULL_DIGEST_BYTES]
 
 
 def _counted(samples: Mapping[str, Sample]) -> list[tuple[str, Sample]]:
@@ -189,42 +213,35 @@ def without_derived(samples: Mapping[str, Sample]) -> dict[str, Sample]:
     return {name: samples[name] for name in samples if not name.endswith(DERIVED_TENSOR)}
 
 
-def _sample_file(spans: list[Range]) -> list[tuple[str, Sample]]:
-    """Sample ranges that all lie in one file."""
+def _read_file(spans: list[Range]) -> list[tuple[Range, Sample]]:
+    """Read ranges that all lie in one file."""
     samples = []
     with spans[0].file.open("rb", buffering=0) as file:
         for span in spans:
             contents = [
                 os.pread(file.fileno(), size, span.begin + offset)
-                for offset, size in rows.pieces(span.nbytes, PIECE_BYTES)
+                for offset, size in pieces(span.nbytes, PIECE_BYTES)
             ]
-            sampled = sample(span.nbytes, contents)._replace(rows=_rows(file.fileno(), span))
-            samples.append((span.name, sampled))
+            sampled = sample(span.nbytes, contents)
+            samples.append((span, sampled._replace(checksum=_checksum(file.fileno(), span))))
     return samples
 
 
-def _rows(descriptor: int, span: Range) -> bytes:
-    """Return the ``rows.digest`` of a range, or b"" if it needs none."""
-    if span.name == WHOLE:
-        # Its tensors cannot be located, so the first range of such a file sums all of it.
-        cover = None if span.begin else rows.Cover(1, [(0, span.nbytes)])
-    else:
-        cover = rows.cover(span.name, span.shape)
-    if cover is None:
+def _checksum(descriptor: int, span: Range) -> bytes:
+    if span.name == WHOLE and span.begin:  # The first range of such a file covers all of it.
         return b""
-    if cover.is_whole:
-        return rows.digest(
-            rows.block_sums(os.pread(descriptor, min(rows.CHUNK_VALUES, span.end - at), at))
-            for at in range(span.begin, span.end, rows.CHUNK_VALUES)
-        )
-    size = math.prod(span.shape)
-    width = max(span.nbytes // size, 1)
-    contents = [
-        os.pread(descriptor, count * width, begin + first * span.nbytes // size)
-        for begin in range(span.begin, span.end, max(span.nbytes // cover.slices, 1))
-        for first, count in cover.pieces
-    ]
-    return rows.digest([rows.block_sums(b"".join(contents))])
+    step = checksums.HOST_CHUNK
+    return checksums.of_bytes(
+        os.pread(descriptor, min(step, span.end - at), at)
+        for at in range(span.begin, span.end, step)
+    )
+
+
+def pieces(length: int, size: int) -> list[tuple[int, int]]:
+    """Return the offset and the size of each piece of a sample."""
+    if length <= PIECES * size:
+        return [(0, length)]
+    return [((length - size) * number // (PIECES - 1), size) for number in range(PIECES)]
 
 
 def sample(nbytes: int, contents: Iterable[bytes]) -> Sample:
@@ -244,8 +261,7 @@ def _by_name(file: Path) -> list[Range]:
         for name, entry in header.items():
             if name != "__metadata__":
                 begin, end = entry["data_offsets"]
-                shape = tuple(map(int, entry.get("shape", ())))
-                tensors.append(Range(name, file, data_start + begin, data_start + end, shape))
+                tensors.append(Range(name, file, data_start + begin, data_start + end))
     except (AttributeError, KeyError, TypeError):
         raise ValueError(f"{file} is no safetensors file") from None
     return tensors

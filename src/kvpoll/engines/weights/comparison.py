@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from kvpoll.engines.weights import digests
-from kvpoll.engines.weights.digests import PARTS, UNKNOWN, are_comparable, split_parts
+from kvpoll.engines.weights.digests import NO_CHECKSUM, PARTS, UNKNOWN, are_comparable, split_parts
 from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES
 from kvpoll.runtime.system.decoding import decodable
 
@@ -23,13 +23,14 @@ LABEL_THEM: Final = "if they are equal, set the option model to the same label o
 
 SHORT_DIGEST_BYTES: Final = 4
 
+UNKNOWN_BASE: Final = b"?"
+
 
 @decodable
 class Description(msgspec.Struct, frozen=True, array_like=True):
     """What a stamp says of one server's weights. The order of the fields is the wire format.
 
-    Release 0.3.0 has the fields up to ``stored_adapter``, which describe the weights as their files
-    store them:
+    The first fields describe the weights as their files store them:
 
     * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown.
     * is_exact: equal weights would have the same ``stored``, so another one proves a difference.
@@ -38,8 +39,7 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     * is_checked: the option ``skip_checks`` does not list the weights.
     * stored_draft, stored_adapter: ``stored`` for the draft model and the LoRA adapter, if any.
 
-    Release 0.4.0 also has those up to ``prompt``, which describe them as the engine has loaded
-    them:
+    The next describe them as the engine has loaded them:
 
     * parts: ``digests.digest`` of each part, joined; b"" while a label stands for the weights.
     * replaced: the ``short_digest`` of the parts before they last became unknown, or changed their
@@ -49,13 +49,14 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     * corners: ``corners.digest`` at the start.
     * is_updated: the weights may have changed since the start.
 
-    Release 0.9.0 lacks the others, which notice a change of single rows (see ``rows``). Each is
-    compared if both sides have it:
+    All those cover only samples. The others cover every value, and a peer of 0.9.0 lacks them:
 
-    * files: ``stored`` with the rows; b"" if a tensor is unknown, and None in an older stamp.
-    * rows: ``digests.rows_digest`` of each part, joined.
-    * token_rows: ``corners.token_digest``, until an update.
-    * adapter_rows: see ``stamps.Adapter``.
+    * files: ``checkpoints.full_digest``; b"" if a tensor is unknown, and None in a stamp of 0.9.0.
+    * checksums: ``digests.checksum_of`` each part, joined.
+    * parameters: ``parameters.digest``, until an update.
+    * adapter_checksum: see ``stamps.Adapter``.
+    * base: if the updates may have left out tensors that kvpoll has never seen, a digest of the
+      weights that those are from, or ``UNKNOWN_BASE``. Otherwise b"".
     """
 
     stored: str
@@ -73,9 +74,10 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     corners: bytes = b""
     is_updated: bool = False
     files: bytes | None = None
-    rows: bytes = b""
-    token_rows: bytes = b""
-    adapter_rows: bytes = b""
+    checksums: bytes = b""
+    parameters: bytes = b""
+    adapter_checksum: bytes = b""
+    base: bytes = b""
 
 
 class Comparison(NamedTuple):
@@ -99,16 +101,20 @@ def read_stamp(stamp: bytes | None) -> Description | None:
 
 def encode_stamp(own: Description) -> bytes:
     """Encode a stamp. If it is too long, the fields that are needed least give way."""
-    replace = msgspec.structs.replace
-    shorter = own
+    omissions: list[dict[str, object]] = []
     if own.parts:  # Every peer that has parts compares those instead.
-        shorter = replace(own, stored="", is_exact=False, stored_draft="")
-    shortest = replace(shorter, stored_adapter="") if own.adapter else shorter
-    for fields in (own, shorter, shortest):
-        data = msgspec.msgpack.encode(fields)
+        omissions.append({"stored": "", "is_exact": False, "stored_draft": ""})
+    if own.adapter:
+        omissions.append({"stored_adapter": ""})
+    omissions.append({"corners": b"", "replaced": b""})
+    omissions.append({"files": b""} if own.is_updated else {"parameters": b""})
+    data = msgspec.msgpack.encode(own)
+    for omitted in omissions:
         if len(data) <= STAMP_DATA_BYTES:
-            return data
-    return msgspec.msgpack.encode(replace(shortest, corners=b"", token_rows=b"", replaced=b""))
+            break
+        own = msgspec.structs.replace(own, **omitted)
+        data = msgspec.msgpack.encode(own)
+    return data
 
 
 def short_digest(parts: bytes) -> bytes:
@@ -163,9 +169,9 @@ def _compare_models(prefill: Description, decode: Description) -> Comparison:
         result = Comparison(_stored_problem(prefill, decode))
     if result.problem is None:
         return result
-    has_rows = _have_rows(prefill, decode)
+    has_checksums = _have_checksums(prefill, decode)
     names = ", ".join(
-        f"{role} has {_name(side, has_parts, has_rows)}"
+        f"{role} has {_name(side, has_parts, has_checksums)}"
         for role, side in (("prefill", prefill), ("decode", decode))
     )
     return result._replace(problem=f"{DIFFERS}: {names}; {result.problem}")
@@ -175,18 +181,18 @@ def _have_versions(prefill: Description, decode: Description) -> bool:
     return bool(prefill.version and decode.version)
 
 
-def _have_rows(prefill: Description, decode: Description) -> bool:
+def _have_checksums(prefill: Description, decode: Description) -> bool:
     return prefill.files is not None and decode.files is not None
 
 
-def _name(side: Description, has_parts: bool, has_rows: bool) -> str:
+def _name(side: Description, has_parts: bool, has_checksums: bool) -> str:
     """Name one server's weights in a message, by the digest that was compared."""
     if not has_parts:
-        digest = (side.files or b"").hex() if has_rows else side.stored
+        digest = (side.files or b"").hex() if has_checksums else side.stored
     elif UNKNOWN not in split_parts(side.parts):
-        digest = short_digest(side.parts + (side.rows if has_rows else b"")).hex()
+        digest = short_digest(side.parts + (side.checksums if has_checksums else b"")).hex()
     elif side.corners and not side.is_updated:
-        digest = short_digest(side.corners + (side.token_rows if has_rows else b"")).hex()
+        digest = short_digest(side.corners + (side.parameters if has_checksums else b"")).hex()
     else:
         digest = ""
     version = f" (version {side.version})" if side.version else ""
@@ -198,17 +204,17 @@ def _compare_parts(prefill: Description, decode: Description) -> Comparison:
 
     The loaded tensors decide. Where they cannot, the parameters of the start do, until an update.
     """
-    by_tensors = _equality_by_part(prefill.parts, decode.parts, prefill.rows, decode.rows)
-    by_corners = _equality_by_part(
-        prefill.corners, decode.corners, prefill.token_rows, decode.token_rows
-    )
+    by_tensors = _equality_of_tensors(prefill, decode)
+    by_corners = _equality_of_samples(prefill.corners, decode.corners)
     is_updated = prefill.is_updated or decode.is_updated
-    is_equal = by_tensors if is_updated else by_corners | by_tensors
+    by_parameters = {} if is_updated else _equality_of_parameters(prefill, decode)
+    is_equal = by_parameters | by_tensors
     different = [part for part in PARTS if is_equal.get(part) is False]
     if different:
-        return Comparison(
-            f"they differ in: {', '.join(different)}; load the same weights on both servers"
-        )
+        remedy = "load the same weights on both servers"
+        if False not in by_tensors.values():  # Equal weights can be arranged differently.
+            remedy += f", or, {LABEL_THEM}"
+        return Comparison(f"they differ in: {', '.join(different)}; {remedy}")
     uncompared = tuple(part for part in PARTS if part not in is_equal)
     if not uncompared or _have_versions(prefill, decode):
         return Comparison()
@@ -232,32 +238,54 @@ def _compare_parts(prefill: Description, decode: Description) -> Comparison:
 
 
 def _have_same_files(prefill: Description, decode: Description) -> bool:
-    if _have_rows(prefill, decode):
+    if _have_checksums(prefill, decode):
         return bool(prefill.files) and prefill.files == decode.files
     return bool(prefill.stored) and prefill.stored == decode.stored
 
 
-def _equality_by_part(
-    prefill_parts: bytes, decode_parts: bytes, prefill_rows: bytes, decode_rows: bytes
-) -> dict[str, bool]:
-    """Return whether each part is equal, for those that can be compared.
+def _equality_of_tensors(prefill: Description, decode: Description) -> dict[str, bool]:
+    """Return whether the loaded tensors are equal, for each part of which that is known."""
+    by_samples = _equality_of_samples(prefill.parts, decode.parts)
+    if not _have_checksums(prefill, decode):
+        return by_samples
+    by_checksums = _equality_of_checksums(prefill.checksums, decode.checksums)
+    is_equal = {part: by_checksums[part] for part in by_samples if part in by_checksums}
+    # If one side has seen every tensor, equal forms show that the other has too.
+    may_lack_tensors = bool(prefill.base and decode.base)
+    have_same_base = prefill.base == decode.base != UNKNOWN_BASE
+    if may_lack_tensors and not have_same_base:
+        is_equal = _differences(is_equal)
+    return is_equal | _differences(by_samples)
 
-    The digests of rows may cover only the first parts, or none.
-    """
-    is_equal = {}
-    parts = zip(PARTS, split_parts(prefill_parts), split_parts(decode_parts), strict=False)
-    for part, on_prefill, on_decode in parts:
-        if are_comparable(on_prefill, on_decode):
-            is_equal[part] = on_prefill == on_decode
-    rows = (split_parts(joined, digests.VALUE_BYTES) for joined in (prefill_rows, decode_rows))
-    for part, on_prefill, on_decode in zip(PARTS, *rows, strict=False):
-        if part in is_equal and on_prefill != on_decode:
-            is_equal[part] = False
-    return is_equal
+
+def _equality_of_parameters(prefill: Description, decode: Description) -> dict[str, bool]:
+    """Return whether the first parameters are equal, for each part of which that is known."""
+    by_corners = _equality_of_samples(prefill.corners, decode.corners)
+    if not _have_checksums(prefill, decode):
+        return by_corners
+    if _have_same_files(prefill, decode):
+        # The checksums can still differ, as when only one server has the image encoder.
+        return _differences(by_corners)
+    return _equality_of_checksums(prefill.parameters, decode.parameters) | _differences(by_corners)
+
+
+def _equality_of_samples(prefill: bytes, decode: bytes) -> dict[str, bool]:
+    parts = zip(PARTS, split_parts(prefill), split_parts(decode), strict=False)
+    return {part: one == other for part, one, other in parts if are_comparable(one, other)}
+
+
+def _equality_of_checksums(prefill: bytes, decode: bytes) -> dict[str, bool]:
+    sides = (split_parts(joined, digests.CHECKSUM_BYTES) for joined in (prefill, decode))
+    parts = zip(PARTS, *sides, strict=False)
+    return {part: one == other for part, one, other in parts if NO_CHECKSUM not in (one, other)}
+
+
+def _differences(is_equal: dict[str, bool]) -> dict[str, bool]:
+    return {part: False for part in is_equal if not is_equal[part]}
 
 
 def _stored_problem(prefill: Description, decode: Description) -> str | None:
-    """Compare by ``stored``, for a label or for a peer of release 0.3.0, which does the same."""
+    """Compare by the files, for a label or for ``file_weights.Weights``."""
     if _have_same_files(prefill, decode):
         return None
     if prefill.is_exact and decode.is_exact:
@@ -291,10 +319,11 @@ def _adapter_digests(prefill: Description, decode: Description) -> tuple[str | N
     on_prefill, on_decode = prefill.stored_adapter, decode.stored_adapter
     if prefill.adapter and decode.adapter:
         on_prefill, on_decode = prefill.adapter.hex(), decode.adapter.hex()
-    are_alike = bool(prefill.adapter) == bool(decode.adapter)
-    if on_prefill == on_decode and are_alike and prefill.adapter_rows and decode.adapter_rows:
-        return prefill.adapter_rows.hex(), decode.adapter_rows.hex()
-    return on_prefill, on_decode
+    if not on_prefill or on_prefill != on_decode or not _have_checksums(prefill, decode):
+        return on_prefill, on_decode
+    if bool(prefill.adapter) != bool(decode.adapter):  # Only one checksum is that of the files.
+        return "", ""
+    return prefill.adapter_checksum.hex(), decode.adapter_checksum.hex()
 
 
 def _adapter_problem(prefill: Description, decode: Description) -> str | None:

@@ -5,13 +5,12 @@ whole. So that corner is the same for all parallel sizes. Parameters that are qu
 rearranged for a kernel are left out, and so are experts, because their place and format depend on
 the deployment.
 
-The embeddings and the output head are split by tokens, so each of their rows is summed as well.
+Corners can prove that weights differ. That they are equal takes the checksums of ``parameters``.
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -30,9 +29,6 @@ OPTIONAL: Final = re.compile(r"vis(ion|ual)|audio|projector|lora|mtp")
 
 Corners = dict[str, digests.Sample | None]
 """By parameter name; None for one that cannot be sampled."""
-
-TokenRows = dict[str, bytes]
-"""The sum of each row of one rank's share of a table, by "parameter name@first token"."""
 
 TOKEN_PARTS: Final = ("output head", "embeddings")
 
@@ -57,24 +53,20 @@ def of_model(model: torch.nn.Module) -> Corners:
     return corners
 
 
-def _plain_weight(module: torch.nn.Module) -> torch.Tensor | None:
-    """Return a module's weight, if it has one that holds the checkpoint's floats in their order."""
+def is_plain(module: torch.nn.Module, parameter: torch.Tensor) -> bool:
+    """Return whether a module's parameter holds the checkpoint's floats in their order."""
     method = getattr(module, "quant_method", None)
     # Both engines have several classes of unquantized methods, with no common base.
     is_quantized = method is not None and not type(method).__name__.startswith("Unquantized")
     is_repacked = getattr(module, "use_intel_amx_backend", False)
-    weight: torch.Tensor | None = getattr(module, "weight", None)
-    if weight is None or is_quantized or is_repacked:
-        return None
-    if weight.is_meta or not weight.numel():
-        return None
-    is_wide_float = weight.is_floating_point() and weight.element_size() >= 2
-    return weight if is_wide_float else None
+    if is_quantized or is_repacked or parameter.is_meta or not parameter.numel():
+        return False
+    return parameter.is_floating_point() and parameter.element_size() >= 2
 
 
 def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
-    weight = _plain_weight(module)
-    if weight is None or weight.ndim not in (1, 2):
+    weight: torch.Tensor | None = getattr(module, "weight", None)
+    if weight is None or not is_plain(module, weight) or weight.ndim not in (1, 2):
         return None
     if weight.ndim == 1:
         values = weight.data[:COLUMNS]
@@ -92,50 +84,9 @@ def _corner(module: torch.nn.Module, part: str) -> digests.Sample | None:
     )
 
 
-def token_rows(model: torch.nn.Module) -> TokenRows:
-    """Sum the rows of this rank's share of the embeddings and the output head, without padding."""
-    import torch
-
-    found: TokenRows = {}
-    for path, module in model.named_modules():
-        share = getattr(module, "shard_indices", None)
-        if share is None or OPTIONAL.search(path) or hasattr(module, "base_layer"):
-            continue
-        weight = _plain_weight(module)
-        if weight is None or weight.ndim != 2:
-            continue
-        first = share.org_vocab_start_index
-        data = weight.data[: share.org_vocab_end_index - first].contiguous().view(torch.uint8)
-        if not data.shape[1] % 8:
-            data = (data.clone() if data.storage_offset() % 8 else data).view(torch.int64)
-        name = f"{path.replace('.base_layer', '')}.weight@{first:012}"
-        found[name] = data.sum(dim=1).cpu().numpy().tobytes()
-    return found
-
-
-def token_digest(shares: TokenRows) -> bytes:
-    """Return a digest for each of ``TOKEN_PARTS``, joined; b"" if nothing was summed.
-
-    It is the same for all parallel sizes. A head that repeats the embeddings counts as none.
-    """
-    if not shares:
-        return b""
-    tables: dict[str, bytes] = defaultdict(bytes)
-    for key, sums in sorted(shares.items()):
-        tables[key.rpartition("@")[0]] += sums
-    heads, embeddings = (
-        {sums for name, sums in tables.items() if digests.part_of(name) == part}
-        for part in TOKEN_PARTS
-    )
-    return b"".join(
-        digests.hashed(sorted(of_part), digests.VALUE_BYTES)
-        for of_part in (heads - embeddings, embeddings)
-    )
-
-
-def merged(ranks: Iterable[dict[str, T]]) -> dict[str, T]:
+def merged(ranks: Iterable[Corners]) -> Corners:
     """Merge the corners of all ranks, given in rank order. Each stage's first TP rank wins."""
-    corners: dict[str, T] = {}
+    corners: Corners = {}
     for of_rank in reversed(list(ranks)):
         corners |= of_rank
     return corners

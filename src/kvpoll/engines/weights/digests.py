@@ -1,8 +1,8 @@
-"""Digests of a model's weights, from samples of its tensors.
+"""Digests of a model's weights, from the samples and checksums of its tensors.
 
 There is one digest for each part of the model. It has two pieces: the *form* covers names, shapes
-and dtypes, and the rest covers the values. Two parts of one form can be compared. Of two forms, as
-with fused and separate experts, nothing is known.
+and dtypes, and the rest covers the samples. Two parts of one form can be compared. Of two forms, as
+with fused and separate experts, nothing is known. A second digest covers the part's checksums.
 """
 
 from __future__ import annotations
@@ -37,25 +37,30 @@ PART_BYTES: Final = FORM_BYTES + VALUE_BYTES
 UNKNOWN: Final = bytes(PART_BYTES)
 """The digest of a part in which some tensor could not be sampled."""
 
+CHECKSUM_BYTES: Final = 3
+
+NO_CHECKSUM: Final = bytes(CHECKSUM_BYTES)
+"""Stands for the checksums of a part in which some tensor was not summed."""
+
 NUMBER: Final = re.compile(r"(?<![^.])\d+(?![^.])")
 """Matches a component of a dotted name that is a number, such as that of a layer or an expert."""
 
 
 class Sample(NamedTuple):
-    """Describes one tensor by a few of its values.
+    """Describes one tensor.
 
     * size: its number of elements.
     * form: its shape and dtype.
     * values: a digest of some of its values, or b"" if they are unknown.
-    * stored: the sample that a peer of release 0.3.0 expects.
-    * rows: its ``rows.digest``, or b"" if it needs none.
+    * stored: the same for the bytes that a checkpoint has of it.
+    * checksum: covers all of its values; b"" if it was not summed.
     """
 
     size: int
     form: str
     values: bytes
     stored: checkpoints.Sample = checkpoints.UNKNOWN_SAMPLE
-    rows: bytes = b""
+    checksum: bytes = b""
 
 
 UNKNOWN_SAMPLE: Final = Sample(size=0, form="", values=b"")
@@ -64,7 +69,7 @@ UNKNOWN_SAMPLE: Final = Sample(size=0, form="", values=b"")
 class Record:
     """Records what a model has loaded.
 
-    * stored: its tensors, used or not, as release 0.3.0 describes them.
+    * stored: its tensors, used or not, as a checkpoint stores them.
     * calls: counts the loads of tensors, and the writes that could not be sampled.
     * changes: counts those of them that made a difference.
     """
@@ -94,10 +99,17 @@ def digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
     return hashed(forms, FORM_BYTES) + hashed(tensors, VALUE_BYTES)
 
 
-def rows_digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
-    """Return the digest of the ``rows`` of one part. It adds to a ``digest`` that is known."""
-    summed = [(_without_prefix(name), sample.rows) for name, sample in samples if sample.rows]
-    return hashed(sorted(summed), VALUE_BYTES)
+def of_checksums(checksums: Iterable[tuple[str, bytes]]) -> bytes:
+    """Return one digest for the checksums of a part, each given with its tensor's name."""
+    tensors = sorted((_without_prefix(name), checksum) for name, checksum in checksums)
+    if not all(checksum for _, checksum in tensors):
+        return NO_CHECKSUM
+    return hashed(tensors, CHECKSUM_BYTES)
+
+
+def checksum_of(samples: Iterable[tuple[str, Sample]]) -> bytes:
+    """Return ``of_checksums`` for these samples. It adds to a ``digest`` that is known."""
+    return of_checksums((name, sample.checksum) for name, sample in samples)
 
 
 def combined(parts: list[bytes]) -> bytes:

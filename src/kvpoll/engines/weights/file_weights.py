@@ -1,6 +1,6 @@
 """Describes an engine's weights by its checkpoint files, also across updates.
 
-This is ``identity.Weights``, as release 0.3.0 has published it:
+This is ``identity.Weights``:
 
     weights = Weights(options, path)
     with weights.update(model) as update:            # around each call that may change them
@@ -52,7 +52,8 @@ class Weights(stamps.Stamper):
     """Follows the weights of one rank's model. Use it from one thread.
 
     * given: the engine options.
-    * path, revision, cache: as for ``identify``.
+    * path: the model's folder, or its name on Hugging Face.
+    * revision, cache: the revision of that name, and where the engine downloads to.
     * load_format: the engine's setting.
 
     Raises BadInput if it finds no weights, unless they are a draft model's.
@@ -72,7 +73,7 @@ class Weights(stamps.Stamper):
         self._has_label = bool(given.get("model"))
         record.stored = stamps.stored_at_start(given, (path, revision, cache), load_format, {})
         super().__init__(given, record)
-        if not self._first_stored and self._is_checked and not is_draft:
+        if not self._own.stored and self._is_checked and not is_draft:
             raise BadInput(
                 f"no weights found for {path} with the load format {load_format}, so kvpoll "
                 "cannot compare them with the other server's; "
@@ -120,7 +121,7 @@ class Weights(stamps.Stamper):
             self._own,
             stored=stored,
             is_exact=self._is_exact and bool(stored),
-            files=checkpoints.digest_with_rows(self.loaded.stored),
+            files=checkpoints.full_digest(self.loaded.stored),
         )
 
 
@@ -139,10 +140,21 @@ def adapter_weights(
             config = json.loads(file_limits.SETTINGS.read(file))
         samples = _of_files(path)
     else:
-        samples = {name: _of_tensor(name, tensor) for name, tensor in tensors.items()}
+        samples = {name: _of_tensor(tensor) for name, tensor in tensors.items()}
     stored = checkpoints.digest(samples, stamps.scale_of(config or {}))
-    rows = checkpoints.digest_with_rows(samples)[: digests.VALUE_BYTES]
-    return f"{stored}{stamps.ROWS_MARK}{rows.hex()}" if stored else ""
+    checksum = checkpoints.full_digest(samples)[: digests.CHECKSUM_BYTES]
+    return f"{stored}{stamps.CHECKSUM_MARK}{checksum.hex()}" if stored else ""
+
+
+def weights_digest(path: str, revision: str | None = None, cache: str | None = None) -> str:
+    """Return a digest of every byte of a checkpoint's tensors, for ``Layout.weights``.
+
+    The arguments are those of ``Weights``. Raises BadInput if it finds no weights.
+    """
+    digest = checkpoints.full_digest(_of_files(path, revision, cache))
+    if not digest:
+        raise BadInput(f"no weights found for {path}; give a model's folder, or download it first")
+    return digest.hex()
 
 
 @contextmanager
@@ -158,7 +170,7 @@ def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
 
     def sampled(entry: NamedTensor) -> NamedTensor:
         name, tensor = entry[:2]
-        loaded[name] = _of_tensor(name, tensor)
+        loaded[name] = _of_tensor(tensor)
         return entry
 
     def load_sampled(weights: Iterable[NamedTensor], *rest: object, **kwargs: object) -> object:
@@ -188,7 +200,7 @@ def _of_files(
     return checkpoints.of_files(checkpoints.ranges(path, revision, cache), {})
 
 
-def _of_tensor(name: str, tensor: torch.Tensor) -> Sample:
+def _of_tensor(tensor: torch.Tensor) -> Sample:
     from kvpoll.engines.weights.tensors import sample  # It imports torch, which is optional.
 
-    return sample(tensor, tensor.dtype, name).stored if hasattr(tensor, "dtype") else UNKNOWN_SAMPLE
+    return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else UNKNOWN_SAMPLE

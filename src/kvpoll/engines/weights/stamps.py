@@ -32,15 +32,23 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 import msgspec
 
-from kvpoll.engines.weights import checkpoints, corners, digests
+from kvpoll.engines.weights import checkpoints, corners, digests, parameters, ranks
 from kvpoll.engines.weights.comparison import (
+    UNKNOWN_BASE,
     Description,
     compare,
     encode_stamp,
     read_stamp,
     short_digest,
 )
-from kvpoll.engines.weights.digests import PARTS, UNKNOWN, forms_of, split_parts
+from kvpoll.engines.weights.digests import (
+    CHECKSUM_BYTES,
+    NO_CHECKSUM,
+    PARTS,
+    UNKNOWN,
+    forms_of,
+    split_parts,
+)
 from kvpoll.moved import forward
 from kvpoll.runtime.pools.aux_row import Stamp, lacks_stamps
 
@@ -59,8 +67,12 @@ VERSION_CHARS_MAX: Final = 48
 ADAPTER_DIGEST_BYTES: Final = 8
 """The size in a stamp of an adapter's digest, and of its prompt's."""
 
-ROWS_MARK: Final = " rows "
-"""In an adapter's description as text, this precedes the digest of its rows."""
+CHECKSUM_MARK: Final = " checksum "
+"""In an adapter's description as text, this precedes its checksum."""
+
+EMPTY_BASE: Final = digests.hashed("no weights", CHECKSUM_BYTES)
+"""The ``Description.base`` of dummy or discarded weights, which serve nothing until all are loaded.
+"""
 
 Files = tuple[str, str | None, str | None]
 """The path, revision and download folder of a model."""
@@ -70,15 +82,15 @@ class Adapter(NamedTuple):
     """Describes a LoRA adapter.
 
     * digest: the digest of its tensors and their scale; empty if they are unknown.
-    * stored: the same, as release 0.3.0 computes it.
+    * stored: the same, from its files.
     * prompt: the request's digest without the adapter, if the engine uses ``has_prompt``.
-    * rows: the ``digests.rows_digest`` of its tensors.
+    * checksum: covers every value of its tensors, or else of its files.
     """
 
     digest: bytes = b""
     stored: str = ""
     prompt: bytes = b""
-    rows: bytes = b""
+    checksum: bytes = b""
 
     @classmethod
     def of(
@@ -91,11 +103,11 @@ class Adapter(NamedTuple):
         stored = checkpoints.digest(in_files or as_loaded, scale)
         tensors = digests.digest(samples.items()) if samples else UNKNOWN
         if tensors == UNKNOWN:
-            return cls(stored=stored)
+            return cls(stored=stored, checksum=checkpoints.full_digest(in_files)[:CHECKSUM_BYTES])
         return cls(
             digest=digests.hashed([tensors, scale], ADAPTER_DIGEST_BYTES),
             stored=stored,
-            rows=digests.rows_digest(samples.items()),
+            checksum=digests.checksum_of(samples.items()),
         )
 
 
@@ -118,14 +130,19 @@ class Update:
 
 
 def stored_at_start(
-    given: Mapping[str, Any], files: Files, load_format: str, loaded: dict[str, checkpoints.Sample]
+    given: Mapping[str, Any],
+    files: Files,
+    load_format: str,
+    loaded: dict[str, checkpoints.Sample],
+    group: ranks.RankGroup | None = None,
 ) -> dict[str, checkpoints.Sample]:
     """Return the first ``Record.stored``: a label, else the files, else the loaded tensors."""
     if label := _label(given, load_format):
-        return {checkpoints.WHOLE: checkpoints.Sample(0, f"model {label}".encode())}
+        text = f"model {label}".encode()
+        return {checkpoints.WHOLE: checkpoints.Sample(nbytes=0, digest=text, checksum=text)}
     path, _, _ = files
     if path and _is_checked(given) and load_format not in NOT_FROM_FILES:
-        in_files = checkpoints.of_files(checkpoints.ranges(*files), loaded)
+        in_files = checkpoints.of_files(checkpoints.ranges(*files), loaded, group)
         if in_files:
             return in_files
     return loaded or {checkpoints.WHOLE: checkpoints.UNKNOWN_SAMPLE}
@@ -176,7 +193,7 @@ class Stamper(ABC):
             stored_adapter=None,
         )
         self._own_calls = -1
-        self._first_stored = self._current().stored
+        self._refresh()
 
     @property
     def mark(self) -> int:
@@ -246,17 +263,13 @@ class Stamper(ABC):
         * mark: the value of ``self.mark`` when the prompt's computation began.
         """
         own = self._current(adapter, is_steady=mark in (None, self.mark))
-        return Stamp(
-            encode_stamp(own), is_required=self._is_checked and not self._is_as_started(own)
-        )
+        return Stamp(encode_stamp(own), is_required=self._is_checked)
 
     def problem(self, stamp: bytes | None, adapter: Adapter | str | None = None) -> str | None:
         """Return why decode must not use KV with this stamp now, as a failure cause, or None."""
         own = self._current(adapter)
         if stamp is None:
-            if self._is_as_started(own) or not own.is_checked:
-                return None
-            return f"layout_mismatch: {lacks_stamps('prefill', 'decode')}"
+            return f"layout_mismatch: {lacks_stamps('prefill')}" if own.is_checked else None
         comparison = compare(stamp, own)
         if comparison.uncompared:
             self.on_uncompared(comparison.uncompared)
@@ -266,14 +279,6 @@ class Stamper(ABC):
         """Return whether ``problem`` checks the weights for this stamp, and does not skip them."""
         prefill = read_stamp(stamp)
         return prefill is not None and prefill.is_checked and self._is_checked
-
-    def _is_as_started(self, own: Description) -> bool:
-        """Return whether the weights are still those of the start.
-
-        A peer of release 0.2.0 has no stamps. It compares the layouts, which have the weights of
-        the start.
-        """
-        return own.stored == self._first_stored and own.is_steady
 
     def _current(self, adapter: Adapter | str | None = None, is_steady: bool = True) -> Description:
         """Describe the weights of this moment, with the draft model and a request's adapter."""
@@ -326,12 +331,12 @@ def _adapter_fields(adapter: Adapter | str | None) -> dict[str, Any]:
     if adapter is None:
         return {}
     if isinstance(adapter, str):  # It is from ``file_weights.adapter_weights``.
-        stored, _, rows = adapter.partition(ROWS_MARK)
-        return {"stored_adapter": stored, "adapter_rows": bytes.fromhex(rows)}
+        stored, _, checksum = adapter.partition(CHECKSUM_MARK)
+        return {"stored_adapter": stored, "adapter_checksum": bytes.fromhex(checksum)}
     return {
         "stored_adapter": adapter.stored,
         "adapter": adapter.digest,
-        "adapter_rows": adapter.rows,
+        "adapter_checksum": adapter.checksum,
         "prompt": adapter.prompt[:ADAPTER_DIGEST_BYTES],
     }
 
@@ -341,7 +346,8 @@ class Weights(Stamper):
 
     * given: the engine options.
     * loaded: the record of the model's tensors, after the first load.
-    * files, load_format: the engine's settings, which are needed for older peers.
+    * files, load_format: the engine's settings. The files stand for parts that cannot be compared.
+    * group: the ranks that share the reading of the files. With it, creating this is a collective.
     """
 
     loaded: Loaded
@@ -352,9 +358,10 @@ class Weights(Stamper):
         loaded: Loaded,
         files: Files = ("", None, None),
         load_format: str = "auto",
+        group: ranks.RankGroup | None = None,
     ) -> None:
         loaded.started()
-        loaded.stored = stored_at_start(given, files, load_format, loaded.stored)
+        loaded.stored = stored_at_start(given, files, load_format, loaded.stored, group)
         self._has_label = bool(_label(given, load_format))
         self._first_calls = loaded.calls
         # The parts that the model is known to have. A tied head has no tensor of its own.
@@ -363,11 +370,12 @@ class Weights(Stamper):
         if self._has_label:
             loaded.samples = {}
             loaded.corners = {}
-            loaded.token_rows = {}
+            loaded.blocks = {}
         self._is_start_seen = bool(loaded.samples)
         self._first_sizes = {name: sample.nbytes for name, sample in loaded.stored.items()}
         super().__init__(given, loaded)
-        self._first_digests = self._own.parts, self._own.rows
+        self._first_digests = self._own.parts, self._own.checksums
+        self._base = EMPTY_BASE if load_format == "dummy" else _base_of(self._own)
 
     def update(self) -> AbstractContextManager[Update]:
         """Follow one call of the engine.
@@ -376,6 +384,16 @@ class Weights(Stamper):
         """
         return self._updating()
 
+    def overwritten(self) -> None:
+        """Mark every tensor as unknown until it is loaded again."""
+        super().overwritten()
+        self._base = UNKNOWN_BASE
+
+    def discarded(self) -> None:
+        """Like ``overwritten``, for weights whose memory was freed or filled with noise."""
+        self.overwritten()
+        self._base = EMPTY_BASE
+
     def _describe(self) -> Description:
         loaded = self.loaded
         previous = self._own
@@ -383,9 +401,11 @@ class Weights(Stamper):
         samples_by_part = loaded.parts().values()
         parts = self._part_digests(samples_by_part)
         has_known_part = any(part != UNKNOWN for part in parts)
-        rows = b"".join(map(digests.rows_digest, samples_by_part)) if has_known_part else b""
+        checksums = b"".join(map(digests.checksum_of, samples_by_part)) if has_known_part else b""
         joined = b"".join(parts)
-        is_updated = not is_first and (UNKNOWN in parts or (joined, rows) != self._first_digests)
+        is_updated = not is_first and (
+            UNKNOWN in parts or (joined, checksums) != self._first_digests
+        )
 
         # Parts of a new form cannot be compared with those of a peer that has not been updated. The
         # peer's weights can still be recognized as the ones that were replaced here.
@@ -394,8 +414,8 @@ class Weights(Stamper):
         if forms_of(parts) != forms_of(previous_parts) and UNKNOWN not in previous_parts:
             replaced = short_digest(previous.parts)
 
-        # Release 0.3.0 counts every tensor of the files, so its digest differs even for equal
-        # weights if an update has left one out or recast it.
+        # ``stored`` counts every tensor of the files, so it differs even for equal weights if an
+        # update has left one out or recast it.
         sizes = {name: sample.stored.nbytes for name, sample in chain(*samples_by_part)}
         has_tensors_of_files = is_first or sizes == self._first_sizes
         stored = checkpoints.digest(loaded.stored)
@@ -407,9 +427,10 @@ class Weights(Stamper):
             replaced=replaced,
             corners=corners.digest(loaded.corners or {}) if is_first else previous.corners,
             is_updated=is_updated,
-            files=checkpoints.digest_with_rows(loaded.stored),
-            rows=rows,
-            token_rows=b"" if is_updated else corners.token_digest(loaded.token_rows),
+            files=checkpoints.full_digest(loaded.stored),
+            checksums=checksums,
+            parameters=b"" if is_updated else parameters.digest(loaded.blocks),
+            base=b"" if is_first or loaded.has_every_tensor() else self._base,
         )
 
     def _part_digests(self, by_part: Collection[list[tuple[str, digests.Sample]]]) -> list[bytes]:
@@ -423,11 +444,18 @@ class Weights(Stamper):
         ]
 
 
+def _base_of(first: Description) -> bytes:
+    """Return ``Description.base`` for the weights of the start."""
+    summed = split_parts(first.parameters, CHECKSUM_BYTES)
+    evidence = first.parameters if summed and NO_CHECKSUM not in summed else first.files
+    return digests.hashed(evidence, CHECKSUM_BYTES) if evidence else UNKNOWN_BASE
+
+
 def has_prompt(stamp: bytes | None, adapter: Adapter | None) -> bool:
     """Return whether a stamp names the prompt of this request, which has a LoRA adapter.
 
-    The digest in the payload cannot show that, because for older peers it covers the adapter's
-    files.
+    The digest in the payload cannot show that, because it covers the adapter's files, and equal
+    adapters can come from different files.
     """
     prefill = read_stamp(stamp)
     if prefill is None or adapter is None or not prefill.prompt:

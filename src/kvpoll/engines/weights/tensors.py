@@ -1,10 +1,14 @@
-"""Samples each tensor that passes a model's ``load_weights``, from the first call on.
+"""Samples and sums each tensor that passes a model's ``load_weights``, from the first call on.
 
-Decode compares digests of these samples with prefill's, to detect KV from other weights.
+Decode compares digests of these with prefill's, to detect KV from other weights.
 
 Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats
 leave no trace. A tensor counts only if the model has touched it, or its like in another layer or
 expert, which may be on another rank.
+
+A sum reads the whole tensor, where a rank may otherwise read only its share of a mapped file. So in
+the first load each tensor of a layer is summed by one rank, and ``join`` tells the others. An
+update can come from any code, without a collective, so there each rank sums every tensor.
 """
 
 from __future__ import annotations
@@ -15,15 +19,15 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.weights import checkpoints, corners, rows
-from kvpoll.engines.weights.corners import Corners, TokenRows
+from kvpoll.engines.weights import checkpoints, checksums, corners, parameters, ranks
+from kvpoll.engines.weights.corners import Corners
 from kvpoll.engines.weights.digests import (
     NUMBER,
     PARTS,
@@ -39,38 +43,39 @@ NamedTensor = tuple[str, torch.Tensor, *tuple[object, ...]]
 
 T = TypeVar("T")
 
+PIECE_VALUES: Final = 512
+"""How many values each piece of a sample has."""
 
-def sample(tensor: torch.Tensor, dtype: torch.dtype, name: str = "") -> Sample:
-    """Sample a tensor on any device.
 
-    Floats count as rounded to ``dtype``, in which the engine keeps them. The name decides whether
-    all rows are read.
+def sample(tensor: torch.Tensor, dtype: torch.dtype, is_summed: bool = True) -> Sample:
+    """Sample a tensor on any device, and sum it there.
+
+    Floats count as rounded to ``dtype``, in which the engine keeps them.
     """
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, _Untouched) or tensor.is_meta:
         # Reading another class can be a collective, or be recorded as a load.
         return UNKNOWN_SAMPLE
     try:
-        return _sample(tensor, dtype, name)
+        return _sample(tensor.detach().contiguous(), dtype, is_summed)
     except (RuntimeError, TypeError):  # Its bytes cannot be viewed, as with a sparse tensor.
         return UNKNOWN_SAMPLE
 
 
-def _sample(tensor: torch.Tensor, dtype: torch.dtype, name: str) -> Sample:
+def _sample(tensor: torch.Tensor, dtype: torch.dtype, is_summed: bool) -> Sample:
     size = tensor.numel()
     width = tensor.element_size()
     # One read fetches two samples. The first is placed by values, and so is the same in any dtype.
-    # The second is placed by bytes, as release 0.3.0 does it.
+    # The second is placed by bytes, as in a file.
     value_pieces = [
-        (first * width, count * width) for first, count in rows.pieces(size, rows.PIECE_VALUES)
+        (first * width, count * width) for first, count in checkpoints.pieces(size, PIECE_VALUES)
     ]
-    data = _read(tensor, value_pieces + rows.pieces(size * width, checkpoints.PIECE_BYTES))
+    data = _read(tensor, value_pieces + checkpoints.pieces(size * width, checkpoints.PIECE_BYTES))
     value_bytes = sum(nbytes for _, nbytes in value_pieces)
     values = data[:value_bytes]
     stored = checkpoints.sample(size * width, [bytes(data[value_bytes:])])
-    covered = _covered(tensor, name)
-    if covered is not None:
-        stored = stored._replace(rows=_rows_digest(covered, tensor.dtype))
-    summed = stored.rows
+    if is_summed:
+        stored = stored._replace(checksum=checksums.of_tensor(tensor, tensor.dtype))
+    checksum = stored.checksum
 
     # A float of one byte is quantized, and the engine does not convert it to ``dtype``.
     is_float = tensor.is_floating_point() and width > 1 and size > 0
@@ -82,39 +87,9 @@ def _sample(tensor: torch.Tensor, dtype: torch.dtype, name: str) -> Sample:
             return Sample(size=size, form=form, values=b"", stored=stored)
         if dtype != tensor.dtype:
             values = _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
-            summed = b"" if covered is None else _rows_digest(covered, dtype)
+            checksum = checksums.of_tensor(tensor, dtype) if is_summed else b""
     digest = hashlib.sha256(values).digest()[:16]
-    return Sample(size=size, form=form, values=digest, stored=stored, rows=summed)
-
-
-def _covered(tensor: torch.Tensor, name: str) -> torch.Tensor | None:
-    """Return the values that ``rows.cover`` selects, in one dimension."""
-    cover = rows.cover(name, tensor.shape)
-    if cover is None:
-        return None
-    flat = tensor.detach().ravel()
-    if cover.is_whole:
-        return flat
-    # As bytes, because torch cannot concatenate every quantized dtype.
-    slices = flat.view(torch.uint8).view(cover.slices, -1, tensor.element_size())
-    pieces = [slices[:, first : first + count] for first, count in cover.pieces]
-    return torch.cat(pieces, dim=1).ravel().view(tensor.dtype)
-
-
-def _rows_digest(values: torch.Tensor, dtype: torch.dtype) -> bytes:
-    return rows.digest(
-        _block_sums(chunk.to(dtype)) for chunk in torch.split(values, rows.CHUNK_VALUES)
-    )
-
-
-def _block_sums(values: torch.Tensor) -> bytes:
-    """Compute ``rows.block_sums`` on the tensor's device."""
-    data = values.view(torch.uint8)
-    if data.storage_offset() % 8:  # It could not be viewed as words.
-        data = data.clone()
-    whole = len(data) - len(data) % rows.BLOCK_BYTES
-    sums = data[:whole].view(torch.int64).view(-1, rows.BLOCK_BYTES // 8).sum(dim=1)
-    return torch.cat([sums.view(torch.uint8), data[whole:]]).cpu().numpy().tobytes()
+    return Sample(size=size, form=form, values=digest, stored=stored, checksum=checksum)
 
 
 def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
@@ -132,41 +107,46 @@ def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
 
 def _contents(sampled: Sample) -> tuple[int, str, bytes, bytes]:
     """Return a sample without ``stored``, which depends on the dtype in the checkpoint."""
-    return sampled.size, sampled.form, sampled.values, sampled.rows
-
-
-class RankGroup(Protocol):
-    """Declares what is used of an engine's ``GroupCoordinator``."""
-
-    world_size: int
-    cpu_group: torch.distributed.ProcessGroup
+    return sampled.size, sampled.form, sampled.values, sampled.checksum
 
 
 class _Outline(NamedTuple):
-    """What each rank always sends to the others of its group."""
+    """What each rank always sends to the others of its group.
+
+    checksums: those of each tensor that it has summed, as loaded and as stored.
+    """
 
     used: set[str]
     samples_digest: bytes
+    checksums: dict[str, tuple[bytes, bytes]]
     corners: Corners
-    token_rows: TokenRows
+    blocks: parameters.Blocks
 
 
 class Loaded(Record):
     """Records the tensors that one rank's model has loaded.
 
     * dtype, layers: the model's dtype, and its number of layers.
+    * share: the tensors that this rank sums in the first load. With None it never sums any, as for
+      a draft model: the target verifies its tokens, so other weights cannot make them wrong.
     * samples: the samples by tensor name, the newest last.
     * used: the kinds of tensor (``_kind_of``) that the model has touched.
     * corners: the samples of its parameters after the first load; None until ``sample_parameters``.
-    * token_rows: the sums of the rows of its embeddings and output head, from the same moment.
+    * blocks: the sums of its parameters, from the same moment.
     """
 
-    def __init__(self, dtype: torch.dtype = torch.bfloat16, layers: int = 0) -> None:
+    def __init__(
+        self,
+        dtype: torch.dtype = torch.bfloat16,
+        layers: int = 0,
+        share: ranks.Share | None = ranks.EVERYTHING,
+    ) -> None:
         super().__init__()
         self.samples: dict[str, Sample] = {}
         self.used: set[str] = set()
         self.corners: Corners | None = None
-        self.token_rows: TokenRows = {}
+        self.blocks: parameters.Blocks = {}
+        self._share = share
         self._kind = functools.cache(self._kind_of)
         self._dtype = dtype
         self._layers = layers
@@ -174,14 +154,20 @@ class Loaded(Record):
         self._first_sizes: Counter[str] = Counter()  # The elements of each part, at the start.
 
     @classmethod
-    def of(cls, model: Any, dtype: torch.dtype, layers: int) -> Loaded:
+    def of(
+        cls,
+        model: Any,
+        dtype: torch.dtype,
+        layers: int,
+        share: ranks.Share | None = ranks.EVERYTHING,
+    ) -> Loaded:
         """Return the record of a model.
 
         The first call makes it, and must come before the weights are loaded.
         """
         record = getattr(model, "kvpoll_loaded", None)
         if record is None:
-            record = cls(dtype, layers)
+            record = cls(dtype, layers, share)
             if hasattr(model, "load_weights"):
                 model.load_weights = record._watching(model.load_weights)
                 model.kvpoll_loaded = record
@@ -202,11 +188,11 @@ class Loaded(Record):
         return load_weights
 
     def sample_parameters(self, model: object, is_last_stage: bool) -> None:
-        """Sample what the first load has left in the model, unless that has been done."""
-        if self.corners is None and isinstance(model, torch.nn.Module):
+        """Read what the first load has left in the model, unless that has been done."""
+        if self.corners is None and self._share is not None and isinstance(model, torch.nn.Module):
             with logged("sampling the model's parameters"):
                 self.corners = corners.on_stage(corners.of_model(model), is_last_stage)
-                self.token_rows = corners.on_stage(corners.token_rows(model), is_last_stage)
+                self.blocks = corners.on_stage(parameters.of_model(model), is_last_stage)
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
@@ -232,7 +218,7 @@ class Loaded(Record):
                 name, tensor = entry[:2]
                 # Removing the old sample first puts the new one at the end.
                 previous.setdefault(name, self.samples.pop(name, None))
-                self.samples[name] = sample(tensor, self._dtype, name)
+                self.samples[name] = sample(tensor, self._dtype, self._sums(name))
                 self.stored[name] = self.samples[name].stored
                 kind = self._kind(name)
                 # A subclass of Tensor cannot be watched, and is assumed to be used.
@@ -258,6 +244,13 @@ class Loaded(Record):
                 self.changes += 1
             if previous:
                 self.calls += 1
+
+    def _sums(self, name: str) -> bool:
+        """Return whether this rank sums a tensor."""
+        if self._share is None:
+            return False
+        # ``_drop_tied_head`` needs the tensors outside the layers on every rank.
+        return self._share.has(name) or not NUMBER.search(name)
 
     def _has_changed(self, previous: dict[str, Sample | None]) -> bool:
         """Return whether a tensor that the model uses differs from its previous sample."""
@@ -305,38 +298,52 @@ class Loaded(Record):
         self._forget(list(self.samples))
         super().overwritten()
 
-    def join(self, group: RankGroup) -> None:
+    def join(self, group: ranks.RankGroup) -> None:
         """Add what the other ranks of an engine's group have loaded at the start. A collective.
 
         A stage uses only its own layers, a rank may read only its own experts, and files can change
         between two ranks.
         """
-
-        def of_all_ranks(own: T) -> list[T]:
-            gathered: list[Any] = [None] * group.world_size
-            torch.distributed.all_gather_object(gathered, own, group.cpu_group)
-            return gathered
-
         if group.world_size == 1:
             return
-        own_digest = hashed(sorted(self.samples.items()), 16)
-        outlines = of_all_ranks(
-            _Outline(self.used, own_digest, self.corners or {}, self.token_rows)
+        unsummed = {name: _with_checksums(each, b"", b"") for name, each in self.samples.items()}
+        own = _Outline(
+            used=self.used,
+            samples_digest=hashed(sorted(unsummed.items()), 16),
+            checksums={
+                name: (each.checksum, each.stored.checksum)
+                for name, each in self.samples.items()
+                if each.checksum
+            },
+            corners=self.corners or {},
+            blocks=self.blocks,
         )
+        outlines = ranks.gathered(own, group)
         self.corners = corners.merged(outline.corners for outline in outlines)
-        self.token_rows = corners.merged(outline.token_rows for outline in outlines)
+        self.blocks = parameters.merged(outline.blocks for outline in outlines)
         self.used = self.used.union(*(outline.used for outline in outlines))
         # The samples are many, so the ranks exchange them only if their digests differ.
-        if len({outline.samples_digest for outline in outlines}) > 1:
-            self.samples = _merged(of_all_ranks(self.samples))
+        are_equal = len({outline.samples_digest for outline in outlines}) == 1
+        samples = [unsummed] if are_equal else ranks.gathered(unsummed, group)
+        self.samples = _merged(samples, [outline.checksums for outline in outlines])
+        self.stored = {name: each.stored for name, each in self.samples.items()}
         self._drop_tied_head()
 
     def started(self) -> None:
-        """Record the size of each part, as the first load has shown it."""
+        """End the first load, and record the size of each part as that has shown it."""
+        if self._share is not None:
+            self._share = ranks.EVERYTHING
+        self._first_sizes = self._sizes()
+
+    def has_every_tensor(self) -> bool:
+        """Return whether the samples are known to cover the model, by the size of its parts."""
+        return bool(self._first_sizes.total()) and self._sizes() >= self._first_sizes
+
+    def _sizes(self) -> Counter[str]:
         sizes: Counter[str] = Counter()
         for part, samples in self.parts().items():
             sizes[part] = sum(sampled.size for _, sampled in samples)
-        self._first_sizes = sizes
+        return sizes
 
     def parts(self) -> dict[str, list[tuple[str, Sample]]]:
         """Return the samples that count, by part, and delete those that an update has superseded.
@@ -359,15 +366,33 @@ class Loaded(Record):
         return by_part
 
 
-def _merged(ranks: list[dict[str, Sample]]) -> dict[str, Sample]:
-    """Merge the samples of all ranks. A tensor on which they disagree gets a digest of its own."""
+def _merged(
+    samples: list[dict[str, Sample]], summed: list[dict[str, tuple[bytes, bytes]]]
+) -> dict[str, Sample]:
+    """Merge the samples of all ranks, and add the checksums that any of them has."""
     merged: dict[str, Sample] = {}
-    for samples in ranks:
-        for name, sampled in samples.items():
+    disputed = set()
+    for of_rank in samples:
+        for name, sampled in of_rank.items():
             known = merged.setdefault(name, sampled)
-            if (known.values, known.rows) != (sampled.values, sampled.rows):
+            if known.values != sampled.values:
                 merged[name] = known._replace(values=hashed([known.values, sampled.values], 16))
+                disputed.add(name)
+    for of_summing_rank in summed:
+        for name, (checksum, stored) in of_summing_rank.items():
+            if merged[name].checksum not in (b"", checksum):
+                disputed.add(name)
+            merged[name] = _with_checksums(merged[name], checksum, stored)
+    for name in disputed:
+        # No rank's checksum describes what all have loaded, and neither do the files.
+        merged[name] = merged[name]._replace(
+            checksum=b"", stored=merged[name].stored._replace(digest=b"")
+        )
     return merged
+
+
+def _with_checksums(sampled: Sample, checksum: bytes, stored: bytes) -> Sample:
+    return sampled._replace(checksum=checksum, stored=sampled.stored._replace(checksum=stored))
 
 
 class _Untouched(torch.Tensor):

@@ -32,7 +32,6 @@ from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.v1 import kv_cache_interface
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines import identity
 from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import internals, releases
 from kvpoll.harness.servers.server import prompt
@@ -443,7 +442,7 @@ def test_the_layouts_fit_those_of_release_64d13b9(
         rank.tensors,
         rank.config,
         rank.connector._kv_cache_config,
-        identity.Identity("", ()),
+        (),
         (0, 2),
     )
     before, now = (each.Caches(*arguments).pool().layout for each in (old_caches, vllm_caches))

@@ -90,8 +90,9 @@ class Extension:
         finalize_layerwise_reload(model, self.model_config)
 
     def change_one_value(self: Any) -> None:
-        """Change one weight, in a place that no sample covers."""
-        self.get_model().model.embed_tokens.weight.data[100, 7] += 1
+        """Change one weight, on the last rank alone, in a place that no sample covers."""
+        if self.rank == self.parallel_config.world_size - 1:
+            self.get_model().model.embed_tokens.weight.data[100, 7] += 1
 
     def use_backend(self: Any, name: str) -> None:
         self.vllm_config.weight_transfer_config.backend = name

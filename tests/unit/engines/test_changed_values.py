@@ -1,12 +1,12 @@
-"""A change of a few token rows, or of one expert, is noticed however the weights are compared."""
+"""A change of a single value is noticed however the weights are compared."""
 
 from __future__ import annotations
 
 import pickle
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -18,17 +18,20 @@ from unit.engines.test_weight_updates import (
     Model,
     Tensors,
     adapter,
+    joined,
     load,
     network,
     problem,
     save,
     start,
+    unseen,
 )
 
 from kvpoll.engines import identity
-from kvpoll.engines.weights import corners, rows
+from kvpoll.engines.weights import checksums
 from kvpoll.engines.weights.comparison import LABEL_THEM, NAME_THEM
-from kvpoll.engines.weights.stamps import Adapter, Weights
+from kvpoll.engines.weights.digests import part_of
+from kvpoll.engines.weights.stamps import Weights
 from kvpoll.engines.weights.tensors import Loaded, sample
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES
@@ -40,23 +43,24 @@ SHAPES = {
     "model.layers.0.mlp.experts.gate_up_proj": (16, 64, 64),
     "model.layers.0.mlp.experts.down_proj_bias": (16, 1024),
     "model.layers.0.mlp.gate.weight": (16, 1024),
+    "model.layers.0.mlp.experts.3.up_proj.weight": (200, 100),
+    "model.layers.0.mlp.down_proj.weight": (200, 100),
+    "model.layers.0.self_attn.k_proj.weight": (200, 100),
 }
 DRAW = torch.Generator().manual_seed(3)
 BASE = OLD | {name: torch.rand(shape, generator=DRAW).bfloat16() for name, shape in SHAPES.items()}
 
 
 def tuned(name: str) -> Tensors:
-    """The base model with one row changed, which lies between the pieces of the tensor's sample."""
+    """The base model with one value changed, between the pieces of the tensor's sample."""
     changed = BASE[name].clone()
-    changed[len(changed) // 6] += 1
+    changed.view(-1)[changed.numel() // 6] += 1
     return BASE | {name: changed}
 
 
-@pytest.mark.parametrize(
-    ("name", "part"),
-    zip(SHAPES, ("embeddings", "output head", "experts", "experts", "other layers"), strict=True),
-)
-def test_one_changed_row_is_noticed_at_the_start_and_in_an_update(name: str, part: str) -> None:
+@pytest.mark.parametrize("name", SHAPES)
+def test_one_changed_value_is_noticed_at_the_start_and_in_an_update(name: str) -> None:
+    part = part_of(name)
     assert f"they differ in: {part};" in problem(start(tuned(name)), start(BASE))
     prefill = start(BASE)
     mark = prefill.mark
@@ -69,7 +73,7 @@ def test_one_changed_row_is_noticed_at_the_start_and_in_an_update(name: str, par
 
 @pytest.mark.parametrize("name", SHAPES)
 @pytest.mark.parametrize("file", ["model.safetensors", "pytorch_model.bin"])
-def test_one_changed_row_is_noticed_in_the_files(name: str, file: str, tmp_path: Path) -> None:
+def test_one_changed_value_is_noticed_in_the_files(name: str, file: str, tmp_path: Path) -> None:
     base, copy = save(tmp_path / "base", BASE), save(tmp_path / "copy", BASE)
     other = save(tmp_path / "tuned", tuned(name))
     for folder in (base, copy, other):
@@ -95,44 +99,122 @@ def test_the_sum_depends_on_the_order_of_rows_and_not_on_their_place_in_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def summed(tensor: torch.Tensor) -> bytes:
-        return sample(tensor, torch.bfloat16, "embed.weight").rows
+        return sample(tensor, torch.bfloat16).checksum
 
     table = BASE["lm_head.weight"]
     known = summed(table)
     unaligned = torch.cat([table.new_zeros(1), table.ravel()])[1:].view(table.shape)
     assert known == summed(unaligned) == summed(table.T.contiguous().T) != summed(table.flip(0))
     assert summed(table[:1, :3]) != summed(table[:1, 1:4]), "they are shorter than a block"
-    monkeypatch.setattr(rows, "CHUNK_VALUES", 1024)
+    monkeypatch.setattr(checksums, "HOST_CHUNK", checksums.ROW_BYTES)
     assert summed(table) == summed(table.float()) == known
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.uint8, torch.int32])
-def test_a_quantized_stack_is_sampled_too(dtype: torch.dtype) -> None:
+def test_a_quantized_stack_is_summed_too(dtype: torch.dtype) -> None:
     name = "model.layers.0.mlp.experts.gate_up_proj"
     one, other = (sample(each[name].to(dtype), torch.bfloat16) for each in (BASE, tuned(name)))
-    assert one.values == other.values != b"" and one.rows != other.rows
+    assert one.values == other.values != b"" and one.checksum != other.checksum
 
 
-def unseen(table: torch.Tensor, tp: int) -> Weights:
-    """A server whose loader has bypassed ``load_weights``. Its ranks pad their embeddings."""
-    ranks = []
-    for rank, share in enumerate(table.chunk(tp)):
-        model = network(tp)
-        first = rank * len(table.chunk(tp)[0])
-        model.embed.weight = torch.nn.Parameter(torch.cat([share, share[:7] + tp]))
-        model.embed.shard_indices = SimpleNamespace(
-            org_vocab_start_index=first, org_vocab_end_index=first + len(share)
-        )
-        ranks.append(Loaded())
-        ranks[-1].sample_parameters(model, True)
-    ranks[0].token_rows = corners.merged(each.token_rows for each in ranks)
-    return Weights({}, ranks[0])
+def test_changes_that_cancel_in_a_plain_sum_are_noticed() -> None:
+    values = BASE["lm_head.weight"].ravel()
+    found = {checksums.of_tensor(values, values.dtype)}
+    row_values = checksums.ROW_BYTES // 2
+    for places in ([3, 7], [3, 3 + row_values]):
+        negated, swapped, moved = (values.clone() for _ in range(3))
+        negated[places] *= -1
+        swapped[places] = values[places[::-1]]
+        moved.view(torch.int16)[places] += torch.tensor([1, -1], dtype=torch.int16)
+        found |= {checksums.of_tensor(each, values.dtype) for each in (negated, swapped, moved)}
+    assert len(found) == 7
 
 
-def test_one_changed_token_is_noticed_in_the_parameters_at_any_tp_size() -> None:
-    name = "model.embed_tokens.weight"
-    assert problem(unseen(BASE[name], 1), unseen(BASE[name], 2)) == ""
-    assert "differ in: embeddings;" in problem(unseen(BASE[name], 1), unseen(tuned(name)[name], 2))
+@pytest.fixture
+def summed(monkeypatch: pytest.MonkeyPatch) -> dict[str, Mock]:
+    """Counts the checksums of tensors and of ranges of files."""
+    calls = {name: Mock(wraps=getattr(checksums, name)) for name in ("of_tensor", "of_bytes")}
+    for name, counting in calls.items():
+        monkeypatch.setattr(checksums, name, counting)
+    return calls
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_ranks_sum_each_tensor_once_and_match_a_single_rank(count, summed, tmp_path: Path) -> None:
+    path = save(tmp_path / "base", BASE)
+    server = joined(*[BASE] * count, path=path)
+    outside_layers = 2
+    assert len(summed["of_tensor"].mock_calls) == len(BASE) + outside_layers * (count - 1)
+    assert not summed["of_bytes"].mock_calls
+    bypassed = joined(*[{}] * count, path=path)
+    assert len(summed["of_bytes"].mock_calls) == len(BASE)
+
+    assert problem(server, start(BASE)) == problem(server, bypassed) == ""
+    assert problem(bypassed, start({}, path=path)) == ""
+    for name in SHAPES:
+        assert "they differ in" in problem(server, start(tuned(name)))
+        assert problem(load(joined(*[BASE] * count), tuned(name)), start(tuned(name))) == ""
+
+
+def test_a_tensor_that_its_rank_has_not_seen_is_left_to_the_files(tmp_path: Path) -> None:
+    path = save(tmp_path / "base", BASE)
+    assert LABEL_THEM in problem(joined(BASE, {}), start(BASE))
+    assert problem(joined(BASE, {}, path=path), start(BASE, path=path)) == ""
+
+
+def test_a_draft_model_is_only_sampled(summed) -> None:
+    Loaded.of(model := Model(), torch.bfloat16, 300, share=None)
+    model.load_weights(BASE.items())
+    assert not summed["of_tensor"].mock_calls
+
+
+@pytest.mark.parametrize("number", range(6), ids=["q", "k", "v", "down", "embed", "bias"])
+def test_one_changed_value_is_noticed_in_the_parameters_at_any_tp_size(number: int) -> None:
+    name = f"layers.{number}.mlp"
+    changed = OLD | {name: OLD[name].clone()}
+    changed[name][9 if number == 5 else 50, 40] += 1
+    for tp in (1, 2, 4):
+        assert problem(unseen(2, found=changed), unseen(tp, found=changed)) == ""
+        found = problem(unseen(2, found=changed), unseen(tp))
+        assert "they differ in" in found and LABEL_THEM in found
+
+
+@pytest.mark.parametrize("kind", ["quantized", "expert"])
+def test_parameters_that_cannot_be_summed_are_left_to_the_files(kind: str, tmp_path: Path) -> None:
+    def server(path: str = "") -> Weights:
+        model = network()
+        layer = torch.nn.Linear(2, 2)
+        if kind == "quantized":
+            layer.quant_method = object()
+            model.attn.add_module("o_proj", layer)
+        else:
+            model.mlp.add_module("experts", layer)
+        return start({}, path=path, left=model)
+
+    assert "kvpoll cannot compare" in problem(server(), server())
+    path = save(tmp_path / "base", BASE)
+    assert problem(server(path), server(path)) == ""
+
+
+def test_a_partial_update_needs_equal_weights_beneath_it_if_those_were_not_seen() -> None:
+    names = ("attn.q", "embed.weight", "layers.0.mlp")
+    update = {name: NEW[f"layers.{at}.mlp"] for at, name in enumerate(names)}
+    whole = OLD | update | {"attn.k": OLD["layers.0.mlp"], "embed.more": OLD["layers.0.mlp"]}
+
+    def after_update(*sides: Weights) -> str:
+        return problem(*(load(each, update) for each in sides))
+
+    assert NAME_THEM in after_update(unseen(1), unseen(2, changed="v"))
+    assert after_update(unseen(1), unseen(2)) == ""
+    labelled = [start(whole, {"model": label}) for label in "aab"]
+    assert after_update(*labelled[:2]) == ""
+    assert NAME_THEM in after_update(*labelled[1:])
+    assert problem(*(load(each, whole) for each in labelled[1:])) == ""
+
+    dummies = [start({}, load_format="dummy") for _ in range(2)]
+    dummies[0].discarded()
+    assert after_update(*dummies) == ""
+    assert NAME_THEM in after_update(*(load(each, {}) for each in dummies))
 
 
 def test_a_partial_update_says_nothing_about_the_unseen_parts_that_it_leaves_out() -> None:
@@ -141,12 +223,12 @@ def test_a_partial_update_says_nothing_about_the_unseen_parts_that_it_leaves_out
         [start(found, {"model": label}) for found, label in ((BASE, "a"), (BASE, "b"))],
     ):
         found = problem(*(load(each, NEW) for each in sides))
-        assert "cannot compare: embeddings" in found and NAME_THEM in found
+        assert "cannot compare: output head, embeddings" in found and NAME_THEM in found
 
 
-def test_one_changed_row_of_an_adapter_is_noticed() -> None:
+def test_one_changed_value_of_an_adapter_is_noticed() -> None:
     name, weights = "lm_head.weight", start(OLD)
-    one, other = ({"layers.0.lora_B.weight": each[name]} for each in (BASE, tuned(name)))
+    one, other = ({"layers.0.B.weight": each[name]} for each in (BASE, tuned(name)))
     for describe in (
         lambda each: adapter(each, 8),
         lambda each: identity.adapter_weights("", each),
@@ -158,7 +240,7 @@ def test_one_changed_row_of_an_adapter_is_noticed() -> None:
 
 @pytest.mark.parametrize("label", ["", "a"])
 @pytest.mark.parametrize("version", ["", "v" * 20, "v" * 500])
-def test_a_crowded_stamp_fits_and_still_shows_a_changed_row(label: str, version: str) -> None:
+def test_a_crowded_stamp_fits_and_still_shows_a_changed_value(label: str, version: str) -> None:
     def server(found: Tensors) -> Weights:
         weights = start(found, {"model": label}, left=network())
         weights.draft = start(NEW)
@@ -166,7 +248,9 @@ def test_a_crowded_stamp_fits_and_still_shows_a_changed_row(label: str, version:
         return weights
 
     whole = adapter(NEW, 8)._replace(prompt=bytes(32))
-    for lora in (whole, Adapter(stored=whole.stored, prompt=whole.prompt)):
+    for lora in (whole, whole._replace(digest=b"")):
+        updated = load(server(BASE), NEW, version)
+        assert len(updated.stamp(adapter=lora).data) <= STAMP_DATA_BYTES
         stamp = server(BASE).stamp(adapter=lora).data
         assert len(stamp) <= STAMP_DATA_BYTES and server(BASE).problem(stamp, lora) is None
         assert label or "output head" in str(server(tuned("lm_head.weight")).problem(stamp, lora))
@@ -225,7 +309,9 @@ if __name__ == "__main__":
 
 def test_a_peer_of_0_9_0_is_served_in_either_role_unless_it_differs(tmp_path: Path) -> None:
     def layout(described: Any) -> Layout:
-        return Layout((0,), 4, 16, 1, 8, weights=described[0], traits=described[1])
+        return Layout(
+            (0,), 4, 16, 1, 8, weights=described[0], traits=described[1], stamped=identity.STAMPED
+        )
 
     unpacked("508f5cee", tmp_path)
     today: dict[str, Any] = {"__name__": "today"}
@@ -251,5 +337,5 @@ def test_a_peer_of_0_9_0_is_served_in_either_role_unless_it_differs(tmp_path: Pa
     assert [name for name, found in refused.items() if not found] == ["unseen"]
     older = layout(described)
     for changed, is_served in (({}, True), ({"rms_norm_eps": 1e-6}, False)):
-        own = layout(identity.identify({}, config | changed, 4096, arguments[1]))
+        own = layout(("", identity.identify({}, config | changed, 4096)))
         assert (mismatch(older, own) is None) == (mismatch(own, older) is None) == is_served
