@@ -65,6 +65,8 @@ def of_model(model: torch.nn.Module) -> Blocks:
 
 def _blocks(module: torch.nn.Module, values: torch.Tensor) -> Iterator[Block]:
     """Yield a block for each matrix in a parameter. A fused layer has several, such as q, k, v."""
+    import torch
+
     matrix = values.reshape(len(values) if values.ndim else 1, -1)
     tokens = getattr(module, "shard_indices", None)
     if tokens is not None:
@@ -74,7 +76,7 @@ def _blocks(module: torch.nn.Module, values: torch.Tensor) -> Iterator[Block]:
         return
     has_all_columns = values.ndim != 2 or matrix.shape[1] >= getattr(module, "input_size", 0)
     heights = list(getattr(module, "output_partition_sizes", ()))
-    for each in matrix.split(heights) if sum(heights) == len(matrix) else [matrix]:
+    for each in torch.split(matrix, heights) if sum(heights) == len(matrix) else [matrix]:
         yield _block(each)._replace(has_all_columns=has_all_columns)
 
 
@@ -87,8 +89,10 @@ def _block(matrix: torch.Tensor) -> Block:
     chunk_values = (checksums.HOST_CHUNK if matrix.is_cpu else checksums.DEVICE_CHUNK) // 4
     rows = []
     columns = bits.new_zeros(width, dtype=torch.int64)
-    for chunk in bits.split(chunk_values // width + 1):
-        wide = chunk.to(torch.int64)
+    chunks = torch.split(bits, chunk_values // width + 1)
+    buffer = torch.empty_like(chunks[0], dtype=torch.int64)
+    for chunk in chunks:
+        wide = buffer[: len(chunk)].copy_(chunk)
         rows.append(wide.sum(dim=1))
         columns += wide.sum(dim=0)
     return Block(height, width, _weighted(torch.cat(rows)), _weighted(columns))

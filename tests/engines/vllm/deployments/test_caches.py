@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import json
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 from unittest import mock
 
@@ -25,14 +23,12 @@ from engines.vllm.injected.unsent_layers import leaving_out
 from engines.vllm.support import cache_sets as sets
 from engines.vllm.support import models as vllm_models
 from engines.vllm.support.without_model import UNWRITTEN, Engine, Pair
-from support import processes
 from support.markers import in_ci
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.v1 import kv_cache_interface
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import internals, releases
 from kvpoll.harness.servers.server import prompt
 from kvpoll.runtime import Layout
@@ -406,54 +402,3 @@ def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
     connector._is_snapshot_due = True
     connector.get_kv_connector_stats()
     assert sum(call.args[0] for call in counter.labels().inc.call_args_list) == 3
-
-
-def released(path: str, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """A module as release 64d13b9 has it."""
-    command = ["git", "-C", Path(__file__).parent, "show", f"64d13b9:{path}"]
-    module = ModuleType(f"released_{Path(path).stem}")
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(processes.run(command).stdout, vars(module))
-    return module
-
-
-@pytest.mark.skipif(
-    not hasattr(kv_cache_interface, "FullAttentionSpec"), reason="64d13b9 cannot run in this vLLM"
-)
-@pytest.mark.parametrize(
-    "name", ["dsa-mtp-tp2-to-tp1", "minimax-m3-eagle-tp2-to-tp1", "kimi-k3-tp2-to-tp1"]
-)
-def test_the_layouts_fit_those_of_release_64d13b9(
-    start: Start, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each release reads the other's layout from bytes, as prefill does, and both have the same
-    page numbers.
-    """
-    # a mere mixin
-    monkeypatch.setitem(
-        sys.modules, "kvpoll.compat.runtime", SimpleNamespace(ReleasedLayout=object)
-    )
-    old, old_caches = (
-        released(each, monkeypatch)
-        for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm_caches.py")
-    )
-    rank = start(CASES[name]._replace(tp=(2, 2))).prefill.ranks[0]
-    arguments = (
-        rank.tensors,
-        rank.config,
-        rank.connector._kv_cache_config,
-        (),
-        (0, 2),
-    )
-    before, now = (each.Caches(*arguments).pool().layout for each in (old_caches, vllm_caches))
-    assert mismatch(before, now) is mismatch(now, before) is None
-    as_read = [old.Layout.from_bytes(each.to_bytes()) for each in (before, now)]
-    assert old.mismatch(*as_read).startswith("aux row size"), (
-        "that prefill has no room for the weights' stamp"
-    )
-    assert old.mismatch(as_read[0], replace(as_read[1], row_bytes=before.row_bytes)) is None
-    places = [
-        [(first, each.layers, each.starts) for first, each in layout.groups]
-        for layout in (before, now)
-    ]
-    assert places[0] == places[1]

@@ -1,0 +1,102 @@
+"""Measures the CPU time that reading the weights adds to vLLM's start, and to an update.
+
+    python -m tools.weights_cost MODEL_FOLDER checksums|rows|samples
+
+It needs vLLM's environment. ``checksums`` is what kvpoll does. The others are cheaper ways that miss
+changes: ``rows`` adds 32 bytes of each row to the samples, and ``samples`` adds nothing.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import os
+import statistics
+import time
+from collections.abc import Callable
+from typing import Any
+from unittest import mock
+
+import torch
+
+from kvpoll.engines.weights import checksums, parameters, tensors
+
+UPDATES = 5
+
+
+def of_rows(tensor: torch.Tensor, dtype: torch.dtype) -> bytes:
+    starts = tensor.reshape(-1, tensor.shape[-1])[:, :16].to(dtype).contiguous()
+    return hashlib.sha256(starts.view(torch.uint8).numpy()).digest()[:16]
+
+
+WAYS: dict[str, Callable[..., bytes]] = {
+    "checksums": checksums.of_tensor,
+    "rows": of_rows,
+    "samples": lambda tensor, dtype: b"not summed",
+}
+
+
+def timed(module: Any, name: str) -> list[float]:
+    """Return a list that gets the CPU time of each call of a module's function."""
+    function = getattr(module, name)
+    times_s = []
+
+    def timing(*arguments: Any) -> Any:
+        begun_s = time.thread_time()
+        result = function(*arguments)
+        times_s.append(time.thread_time() - begun_s)
+        return result
+
+    setattr(module, name, timing)
+    return times_s
+
+
+def start(model: str) -> Any:
+    """Start a decode engine in this process, on one thread."""
+    from kvpoll.harness.servers import plain_cpu, vllm  # noqa: F401
+
+    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
+    from vllm import LLM
+    from vllm.config import KVTransferConfig
+
+    transfer = KVTransferConfig(
+        kv_connector="KvpollConnector",
+        kv_connector_module_path="kvpoll.engines.vllm",
+        kv_role="kv_consumer",
+    )
+    return LLM(
+        model,
+        kv_transfer_config=transfer,
+        distributed_executor_backend="uni",
+        enforce_eager=True,
+        max_model_len=256,
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("model")
+    parser.add_argument("way", choices=WAYS)
+    given = parser.parse_args()
+    torch.set_num_threads(1)
+    with mock.patch.object(checksums, "of_tensor", WAYS[given.way]):
+        tensors_s = timed(tensors, "sample")
+        parameters_s = timed(parameters, "of_model")
+        engine = start(given.model)
+        print(
+            f"start: {time.process_time():.1f} s, of which {sum(tensors_s):.3f} s for tensors "
+            f"and {sum(parameters_s):.3f} s for parameters"
+        )
+        updates_s, own_s = [], []
+        for _ in range(UPDATES):
+            tensors_s.clear()
+            begun_s = time.process_time()
+            engine.collective_rpc("reload_weights")
+            updates_s.append(time.process_time() - begun_s)
+            own_s.append(sum(tensors_s))
+    whole_s = statistics.median(updates_s)
+    print(f"update: {whole_s:.3f} s, of which {statistics.median(own_s):.3f} s for tensors")
+
+
+if __name__ == "__main__":
+    main()
