@@ -2,8 +2,8 @@
 
     python -m tools.weights_cost MODEL_FOLDER checksums|rows|samples
 
-It needs vLLM's environment. ``checksums`` is what kvpoll does. The others are cheaper ways that miss
-changes: ``rows`` adds 32 bytes of each row to the samples, and ``samples`` adds nothing.
+It needs vLLM's environment. ``checksums`` is what kvpoll does. The others are cheaper ways that
+miss changes: ``rows`` adds 32 bytes of each row to the samples, and ``samples`` adds nothing.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from unittest import mock
 
 import torch
 
-from kvpoll.engines.weights import checksums, parameters, tensors
+from kvpoll.engines.weights import checkpoints, checksums, parameters, tensors
 
 UPDATES = 5
 
@@ -79,13 +79,16 @@ def main() -> None:
     parser.add_argument("way", choices=WAYS)
     given = parser.parse_args()
     torch.set_num_threads(1)
+    # Otherwise whoever reads a page first, kvpoll or the engine, is charged for the disk.
+    checkpoints.of_files(checkpoints.ranges(given.model), {})
     with mock.patch.object(checksums, "of_tensor", WAYS[given.way]):
         tensors_s = timed(tensors, "sample")
         parameters_s = timed(parameters, "of_model")
+        load_s = timed(tensors.Loaded, "_load")
         engine = start(given.model)
         print(
-            f"start: {time.process_time():.1f} s, of which {sum(tensors_s):.3f} s for tensors "
-            f"and {sum(parameters_s):.3f} s for parameters"
+            f"start: {time.process_time():.1f} s; load_weights: {sum(load_s):.3f} s, of which "
+            f"{sum(tensors_s):.3f} s for tensors; parameters: {sum(parameters_s):.3f} s"
         )
         updates_s, own_s = [], []
         for _ in range(UPDATES):

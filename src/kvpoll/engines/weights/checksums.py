@@ -11,11 +11,10 @@ This guards against mistakes. Someone who wants two tensors with one checksum ca
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 if TYPE_CHECKING:
     import torch
@@ -29,60 +28,39 @@ HOST_CHUNK: Final = 128 * ROW_BYTES
 """How many values are summed at a time. The second sum still finds them in the CPU's cache."""
 
 DEVICE_CHUNK: Final = 4096 * ROW_BYTES
-"""The same on a GPU, where each chunk costs a wait. It limits the memory of a converted copy."""
-
-
-class _Sums(NamedTuple):
-    """Holds the sums of a chunk. Only the last chunk has a ``rest``."""
-
-    rows: NDArray[np.int64]
-    columns: NDArray[np.int64]
-    rest: bytes
+"""The same on a GPU, where each chunk costs several launches. It limits the memory of a converted copy."""
 
 
 def of_bytes(chunks: Iterable[bytes]) -> bytes:
     """Return the checksum of data that is cut into chunks of ``HOST_CHUNK`` bytes."""
-    return _digest(map(_sum_bytes, chunks))
+    found = hashlib.sha256()
+    columns = np.zeros(ROW_WORDS, np.int64)
+    for data in chunks:
+        whole = len(data) - len(data) % ROW_BYTES
+        table = np.frombuffer(data, np.int64, whole // 8).reshape(-1, ROW_WORDS)
+        columns += table.sum(axis=0)
+        found.update(table.sum(axis=1).tobytes() + data[whole:])
+    found.update(columns.tobytes())
+    return found.digest()[:16]
 
 
 def of_tensor(tensor: torch.Tensor, dtype: torch.dtype) -> bytes:
-    """Return the checksum of a tensor's values in this dtype. Only sums leave its device."""
-    return _digest(_sum_values(chunk.to(dtype)) for chunk in _chunks(tensor))
-
-
-def _chunks(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
-    flat = tensor.detach().ravel()
-    step = HOST_CHUNK if flat.is_cpu else DEVICE_CHUNK
-    for first in range(0, len(flat), step):
-        yield flat[first : first + step]
-
-
-def _sum_bytes(data: bytes) -> _Sums:
-    whole = len(data) - len(data) % ROW_BYTES
-    table = np.frombuffer(data, np.int64, whole // 8).reshape(-1, ROW_WORDS)
-    return _Sums(table.sum(axis=1), table.sum(axis=0), data[whole:])
-
-
-def _sum_values(values: torch.Tensor) -> _Sums:
+    """Return ``of_bytes`` for a tensor's values in this dtype. Only the sums leave its device."""
     import torch
 
-    data = values.view(torch.uint8)
-    if data.storage_offset() % 8 or data.data_ptr() % 8:  # It could not be read as words.
-        data = data.clone()
-    whole = len(data) - len(data) % ROW_BYTES
-    table = data[:whole].view(torch.int64).view(-1, ROW_WORDS)
-    return _Sums(
-        rows=table.sum(dim=1).cpu().numpy(),
-        columns=table.sum(dim=0).cpu().numpy(),
-        rest=data[whole:].cpu().numpy().tobytes(),
-    )
-
-
-def _digest(chunks: Iterable[_Sums]) -> bytes:
-    found = hashlib.sha256()
-    columns = np.zeros(ROW_WORDS, np.int64)
-    for sums in chunks:
-        found.update(sums.rows.tobytes() + sums.rest)
-        columns += sums.columns
-    found.update(columns.tobytes())
-    return found.digest()[:16]
+    flat = tensor.detach().ravel()
+    step = HOST_CHUNK if flat.is_cpu else DEVICE_CHUNK
+    hashed = []
+    columns = flat.new_zeros(ROW_WORDS, dtype=torch.int64)
+    for first in range(0, len(flat), step):
+        data = flat[first : first + step].to(dtype).view(torch.uint8)
+        if data.storage_offset() % 8 or data.data_ptr() % 8:  # It could not be read as words.
+            data = data.clone()
+        whole = len(data) - len(data) % ROW_BYTES
+        table = data[:whole].view(torch.int64).view(-1, ROW_WORDS)
+        columns += table.sum(dim=0)
+        hashed.append(table.sum(dim=1).view(torch.uint8))
+        if whole < len(data):  # Only the last chunk can end within a row.
+            hashed.append(data[whole:])
+    hashed.append(columns.view(torch.uint8))
+    return hashlib.sha256(torch.cat(hashed).cpu().numpy().data).digest()[:16]
