@@ -28,7 +28,7 @@ HOST_CHUNK: Final = 128 * ROW_BYTES
 """How many values are summed at a time. The second sum still finds them in the CPU's cache."""
 
 DEVICE_CHUNK: Final = 4096 * ROW_BYTES
-"""The same on a GPU, where each chunk costs several launches. It limits the memory of a converted copy."""
+"""The same on a GPU, where each chunk costs several launches. It bounds a converted copy."""
 
 
 def of_bytes(chunks: Iterable[bytes]) -> bytes:
