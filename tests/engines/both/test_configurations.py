@@ -70,9 +70,16 @@ def test_only_a_flag_that_changes_the_kv_changes_the_traits(kind, tmp_path):
     config = AutoConfig.for_model(kind, architectures=[MODELS[kind]], dtype="bfloat16")
     if kind in MTP:
         setattr(config.get_text_config(), MTP[kind], 1)
+    if kind == "deepseek_v3":  # It is published quantized.
+        config.quantization_config = {
+            "quant_method": "fp8",
+            "weight_block_size": [128, 128],
+            "activation_scheme": "dynamic",
+        }
     config.save_pretrained(tmp_path)
     described = of_vllm if IS_VLLM else of_sglang
     plain = described(tmp_path)
+    assert ("quant_method" in str(plain)) == (kind == "deepseek_v3")
     for flags in variations(kind):
         # A trait counts only if both servers have it.
         assert set(described(tmp_path, **flags)) >= set(plain), flags
