@@ -38,7 +38,7 @@ def of_vllm(folder, **flags):
 
     flags = {"max_model_len": 2048, "skip_tokenizer_init": True, "enforce_eager": True} | flags
     config = EngineArgs(str(folder), **flags).create_engine_config()
-    return model_identity._identify_model({}, config, config.model_config)
+    return model_identity._identify_model({}, config.model_config)
 
 
 def of_sglang(folder, **flags):
@@ -48,7 +48,7 @@ def of_sglang(folder, **flags):
     from kvpoll.engines.sglang import caches
 
     arguments = ServerArgs(model_path=str(folder), device="cpu", **flags)
-    return caches._identity({}, ModelConfig.from_server_args(arguments), arguments)
+    return caches._identity({}, ModelConfig.from_server_args(arguments))
 
 
 def variations(kind):
@@ -70,15 +70,23 @@ def test_only_a_flag_that_changes_the_kv_changes_the_traits(kind, tmp_path):
     config = AutoConfig.for_model(kind, architectures=[MODELS[kind]], dtype="bfloat16")
     if kind in MTP:
         setattr(config.get_text_config(), MTP[kind], 1)
+    if kind == "deepseek_v3":  # It is published quantized.
+        config.quantization_config = {
+            "quant_method": "fp8",
+            "weight_block_size": [128, 128],
+            "activation_scheme": "dynamic",
+        }
     config.save_pretrained(tmp_path)
     described = of_vllm if IS_VLLM else of_sglang
     plain = described(tmp_path)
+    assert ("quant_method" in str(plain)) == (kind == "deepseek_v3")
     for flags in variations(kind):
-        assert described(tmp_path, **flags) == plain, flags
+        # A trait counts only if both servers have it.
+        assert set(described(tmp_path, **flags)) >= set(plain), flags
 
     changed = {"norm_topk_prob": not getattr(config, "norm_topk_prob", False)}
     if IS_VLLM:
         overridden = described(tmp_path, hf_overrides=changed)
     else:
         overridden = described(tmp_path, json_model_override_args=json.dumps(changed))
-    assert "norm_topk_prob" in str(set(overridden.traits) - set(plain.traits))
+    assert "norm_topk_prob" in str(set(overridden) - set(plain))
