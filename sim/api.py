@@ -10,6 +10,7 @@ import os
 import shlex
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
 
@@ -23,8 +24,10 @@ from kvpoll.sim.explorer.search import Progress as SearchProgress
 from kvpoll.sim.explorer.search import Search
 from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.doubts import HookWarning
+from kvpoll.sim.hooks.doubts import doubts as idle_hooks
 from kvpoll.sim.inputs.scenario_text import write
-from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, warnings_for
+from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning
+from kvpoll.sim.outcomes.examples import among_examples, is_hypothesis_searching
 from kvpoll.sim.outcomes.findings import (
     SAVED,
     Counterexample,
@@ -33,6 +36,8 @@ from kvpoll.sim.outcomes.findings import (
     ShrinkResult,
     Violation,
 )
+from kvpoll.sim.outcomes.run_checks import conclude_run
+from kvpoll.sim.outcomes.search_checks import conclude_search
 from kvpoll.sim.simulator.run import Progress
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.source import BadInput, nearest
@@ -96,31 +101,32 @@ def run(
     * progress: called with the simulated seconds so far and in total.
     * options: see ``Options``.
 
+    The result is false if an invariant broke, and also if there was no request, or if a fault,
+    row, hook or invariant of yours never took effect. Each of those is also a warning:
+    ``HookWarning`` for a hook, and otherwise ``UncheckedWarning``.
+
     Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input
-    that cannot be run, and TypeError for an unknown option. Warns with ``HookWarning`` about a hook
-    that may have had no effect, and with ``UncheckedWarning`` about what the result lists as
-    ``untested``, such as a fault that never fired.
+    that cannot be run, and TypeError for an unknown option.
     """
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
     outcome = prepared.run(seed, trace=record, collect=events, progress=progress)()
-    hook_warnings = prepared.hook_warnings(outcome.uncalled)
-    for text in hook_warnings:
-        warnings.warn(text, HookWarning, stacklevel=2)
-    result = RunResult(prepared, outcome)
+    result = RunResult(prepared, outcome, conclude_run(prepared, outcome))
+    result = replace(result, conclusion=among_examples(result.conclusion, result.faults_fired))
     if not outcome.interrupted:
-        _warn_of_doubts(result, already=hook_warnings)
+        of_hooks = idle_hooks(prepared.protocol, prepared.profile.hooks, outcome.uncalled)
+        _warn_of_doubts(result, of_hooks)
     return result
 
 
-def _warn_of_doubts(result: RunResult | ExploreResult, already: Sequence[str] = ()) -> None:
+def _warn_of_doubts(result: RunResult | ExploreResult, of_hooks: Sequence[str] = ()) -> None:
     """Warn the caller of ``run`` or ``explore`` if the result tests less than it seems to."""
-    for text in warnings_for(result.untested, result.coverage):
-        if text not in already:
-            warnings.warn(text, UncheckedWarning, stacklevel=3)
+    if not is_hypothesis_searching():
+        for text in result.untested:
+            warnings.warn(text, HookWarning if text in of_hooks else UncheckedWarning, stacklevel=3)
     for text in result.prepared.protocol.limit_warnings(result.prepared.profile):
         warnings.warn(text, stacklevel=3)
-    if result.holds:
+    if not result.violations:
         for text in result.prepared.decision_warnings():
             warnings.warn(text, PartialDefectWarning, stacklevel=3)
 
@@ -146,6 +152,8 @@ def explore(
     * first: stop at the first depth with a violation.
     * liveness: False checks safety only, and saves the memory of the state graph.
     * progress: called during the search, which it stops by returning True.
+
+    The result is false as that of ``run`` is, and also if the search is incomplete.
 
     Raises BadInput for an unknown invariant or a scenario that cannot be explored, and TypeError
     for an option that is unknown or applies only to runs.
@@ -180,9 +188,10 @@ def explore(
         str(depth),
     ] * bool(depth)
     words += ["--first"] * first + ["--no-liveness"] * (not liveness)
-    result = ExploreResult(prepared, explored, found, shlex.join(words))
+    conclusion = among_examples(conclude_search(prepared, explored), faults_fired=())
+    result = ExploreResult(prepared, explored, found, shlex.join(words), conclusion)
     is_from_command_line = isinstance(scenario, Prepared)  # which prints its own warnings
-    if result.complete and not is_from_command_line:
+    if not is_from_command_line:
         _warn_of_doubts(result)
     return result
 

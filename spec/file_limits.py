@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, AnyStr, Final, NamedTuple
 
 from kvpoll.spec.bad_input import BadInput
+from kvpoll.spec.file_access import note_input, reading
 from kvpoll.spec.limit_scale import how_to_raise, scale
 
 MIB: Final = 1 << 20
@@ -42,7 +43,7 @@ class Limit(NamedTuple):
         """Return the contents of a file. Raises BadInput and OSError."""
         self.check(path.stat().st_size, path)
         data = bytearray()
-        with path.open("rb") as file:
+        with reading(path) as file:
             while block := file.read(MIB):
                 data += block
                 self.check(len(data), path)
@@ -50,6 +51,7 @@ class Limit(NamedTuple):
 
     def lines(self, file: IO[AnyStr], name: Path | str) -> Iterator[AnyStr]:
         """Yield the lines of an open file, of which each has this limit. Raises BadInput."""
+        note_input(name)
         size_max = self.size_max
         number = 0
         while line := file.readline(size_max + 1):

@@ -100,8 +100,8 @@ UNOWNED: Final[tuple[Poll, ...]] = ("Retired", "Announced")
 Actions = tuple[tuple[str, Any], ...]
 """Lists the actions of a step in order, each as (name, argument)."""
 
-Choice = tuple[tuple[tuple[str, bool], ...], tuple[Any, Actions] | None]
-"""Pairs the values that a row needs of its observed guards with its result, or None if illegal."""
+Choice = tuple[tuple[tuple[str, bool], ...], Row, tuple[Any, Actions] | None]
+"""What a row needs of its observed guards, the row, and its result or None if it is illegal."""
 
 StepFilter = Callable[[str, str, str, str], bool]
 """Takes (role, fact, poll before, poll after), and returns whether a monitor needs that step."""
@@ -164,11 +164,14 @@ class Machine:
     state and of detail, which is why they are ``Any`` here.
 
     role: the name of a table in ``spec/protocol.toml``, such as "sender".
+
+    ``fired`` has the rows of defects that it has taken. It never affects a step.
     """
 
     def __init__(self, role: str, profile: Profile) -> None:
         self.role = profile.roles[role]
         self.profile = profile
+        self.fired: set[Row] = set()
         self._taken: dict[tuple[Any, str, Any], tuple[Any, Actions]] = {}
         self._choices: dict[tuple[Any, str], list[Choice]] = {}
         _check_names(self.role)
@@ -194,11 +197,13 @@ class Machine:
         if choices is None:
             choices = list(self._choices_of(state, fact))
             self._choices[state, fact] = choices
-        for guards, result in choices:
+        for guards, row, result in choices:
             for name, wanted in guards:
                 if observe(seen, name) is not wanted:
                     break
             else:
+                if row.defect:
+                    self.fired.add(row)
                 # An illegal row has no result, and the full step raises its error.
                 return result or self._step(state, fact, seen)
         return self._step(state, fact, seen)
@@ -217,7 +222,7 @@ class Machine:
                     state_guards.append(guard)
             if holds(row._replace(guards=tuple(state_guards)), state, None, self.profile):
                 result = None if row.end == ILLEGAL else self._apply(row, state, fact, None)
-                yield tuple(observed), result
+                yield tuple(observed), row, result
 
     def _step(self, state: Any, fact: str, detail: Any) -> tuple[Any, Actions]:
         """Compute a step: first the poll, then the lease, then the rows for pairs of the two."""
@@ -264,6 +269,8 @@ class Machine:
         for row in self.role.cells.get(key, ()):
             try:
                 if not row.guards or holds(row, state, detail, self.profile):
+                    if row.defect:
+                        self.fired.add(row)
                     return row
             except (TypeError, ValueError):
                 raise _detail_error(row, key[1], detail) from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.rows import Row
 from kvpoll.statemachine.decisions import check
 from kvpoll.statemachine.machine import Machine, RoomMachine, StepFilter
 from kvpoll.statemachine.states import Attempt as Attempt
@@ -63,3 +64,9 @@ class Machines:
         self.decode_request = small["decode_request"]
         self.collective = small["collective"]
         self.router = small["router"]
+        self._all = (self.sender, self.receiver, *small.values())
+
+    @property
+    def fired(self) -> set[Row]:
+        """Return the rows of defects that any of the machines has taken."""
+        return {row for machine in self._all for row in machine.fired}

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.hooks import Hooks, loading
-from kvpoll.sim.hooks.doubts import doubts
 from kvpoll.sim.inputs.faults import Fault, draw_faults
 from kvpoll.sim.inputs.own_invariants import load_invariants, reference_to
 from kvpoll.sim.inputs.scenario import (
@@ -199,6 +198,11 @@ class Prepared:
         return tuple(draw_faults(rng, self.scenario.topology, self.scenario.timing.hostile_s))
 
     @property
+    def has_own_faults(self) -> bool:
+        """Whether the faults are those that the file lists, and not drawn by the seed."""
+        return self.plan.fault_mode == "scenario" and bool(self.scenario.faults)
+
+    @property
     def profile_description(self) -> str:
         """A description of the profile, with the scenario's own defects that it leaves out."""
         unused = [
@@ -296,10 +300,6 @@ class Prepared:
                     f"add --defect {defect.name}"
                 )
         return warnings
-
-    def hook_warnings(self, uncalled: Collection[str]) -> list[str]:
-        """Return why the user's hooks may have had no effect, given the steps that never ran."""
-        return doubts(self.protocol, self.profile.hooks, uncalled)
 
 
 def _has_rows(defect: Defect) -> bool:

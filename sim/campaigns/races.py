@@ -11,6 +11,7 @@ from kvpoll.sim.campaigns.plan import Plan, Prepared, prepare_with_listed_hooks
 from kvpoll.sim.inputs.scenario import Expectation, find, load_scenario, names_available
 from kvpoll.sim.outcomes.results import deviations, unlisted
 from kvpoll.sim.simulator.run import Outcome
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
@@ -22,17 +23,17 @@ class Row(NamedTuple):
     """The outcome of one scenario under one profile.
 
     * expectation: what the scenario expects of that profile.
+    * conclusion: whether the outcome matches that.
     * simulated: for a run on real processes, the invariants that its simulation violates.
-    * untested: what the run was meant to test and did not, one sentence each.
     * causes: the defects behind the violations that the race is about, if they were searched for.
     """
 
     race: str
     expectation: Expectation
     outcome: Outcome
+    conclusion: Conclusion
     simulated: list[str] | None = None
     title: str = ""
-    untested: Sequence[str] = ()
     causes: Sequence[Cause] = ()
 
     @property
@@ -42,7 +43,7 @@ class Row(NamedTuple):
 
     @property
     def unlisted(self) -> list[str]:
-        """The broken invariants that the expectation tolerates without listing them."""
+        """The broken invariants that the expectation allows only by its "*"."""
         return unlisted(self.outcome, self.expectation)
 
 

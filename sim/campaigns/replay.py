@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from io import TextIOWrapper
 from itertools import zip_longest
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -10,6 +11,7 @@ from typing import Any, NamedTuple
 from kvpoll.sim.inputs.released import as_recorded
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import reading
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import read_trace
 
@@ -36,7 +38,8 @@ def replay(run: Run, path: Path) -> Replayed:
     # The command is part of the header, so even its spacing must be the same.
     run.line = recorded_line(path)
     with (
-        path.open(encoding="utf-8", errors="replace", newline="\n") as recorded,
+        reading(path) as file,
+        TextIOWrapper(file, "utf-8", "replace", newline="\n") as recorded,
         TemporaryFile("w+", encoding="utf-8", newline="\n") as repeated,
     ):
         run.trace = repeated
@@ -53,8 +56,8 @@ def replay(run: Run, path: Path) -> Replayed:
 def _header(path: Path) -> dict[str, Any]:
     """Return the header of a recorded trace. Raises BadInput."""
     try:
-        with path.open(encoding="utf-8") as file:
-            header, _ = read_trace(file, str(path))
+        with reading(path) as file, TextIOWrapper(file, "utf-8") as text:
+            header, _ = read_trace(text, str(path))
             return header
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import gzip
 import json
 from collections.abc import Callable, Mapping
 from io import FileIO
@@ -12,6 +13,13 @@ from typing import Any
 
 from kvpoll.sim.campaigns.seed_store import CRASHED, Record, Section, complete_lines, read_store
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import (
+    GZIP_ERRORS,
+    encoded_for,
+    has_gzip_name,
+    is_gzipped,
+    require_no_input,
+)
 from kvpoll.spec.source import BadInput
 
 Append = Callable[[Mapping[str, Any]], None]
@@ -53,6 +61,7 @@ def append_to(name: str) -> tuple[bytes, Append]:
     Returns its content, and a function that appends a line.
     """
     path = Path(name)
+    require_no_input(path)
     try:
         file = _open_locked(path)
     except OSError as error:
@@ -61,19 +70,45 @@ def append_to(name: str) -> tuple[bytes, Append]:
         raise BadInput(
             f"{name}: cannot be used as a store: {reason}; choose another --store"
         ) from None
-    text = file_limits.SEED_STORE.read(path)
-    is_repaired = False
+    is_packed = is_gzipped(path) or (has_gzip_name(path) and not path.stat().st_size)
+    if is_packed:
+        text, is_whole = _unpack(path)
+    else:
+        text = file_limits.SEED_STORE.read(path)
+        is_whole = text == complete_lines(text)
+
+    def write(data: bytes) -> None:
+        # Each line is a gzip member of its own, so that a crash can damage only the last.
+        file.write(encoded_for(path, data) if is_packed else data)
 
     def append(record: Mapping[str, Any]) -> None:
         # A crash may have left half a line. It is cut off only now, since the caller may yet find
         # that this is no store at all.
-        nonlocal is_repaired
-        if not is_repaired:
+        nonlocal is_whole
+        if not is_whole and is_packed:
+            file.truncate(0)
+            write(complete_lines(text))
+        elif not is_whole:
             file.truncate(len(complete_lines(text)))
-            is_repaired = True
-        file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
+        is_whole = True
+        write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
 
     return text, append
+
+
+def _unpack(path: Path) -> tuple[bytes, bool]:
+    """Return the lines of a gzipped store, and whether it ends properly. Raises BadInput."""
+    text = bytearray()
+    try:
+        with gzip.open(path) as file:
+            while block := file.read1():
+                text += block
+                file_limits.SEED_STORE.check(len(text), path)
+    except EOFError:
+        return bytes(text), False
+    except GZIP_ERRORS:
+        raise BadInput(f"{path}: the gzip data is damaged; choose another --store") from None
+    return bytes(text), text == complete_lines(bytes(text))
 
 
 def _open_locked(path: Path) -> FileIO:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -30,6 +30,7 @@ from kvpoll.sim.simulator.ordered import Ask, asks_of
 from kvpoll.spec.evidence.liveness import NeverHealed
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
+from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, NodeStarted, NodeStopped, Stepped
 
@@ -72,6 +73,7 @@ class Explored:
     coverage: invariant id -> the requests that it checked or exempted in some interleaving.
     selected: the invariants that were asked for by name.
     unfired: the fault kinds that never had an effect.
+    unfired_rows: the "file:line" of each row of the user's defects that no machine took.
     plan: the moves that stood for the scenario's faults.
     gaps: what the search could not represent. The invariants that depend on it are ``unjudged``.
     stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
@@ -94,6 +96,7 @@ class Explored:
     selected: tuple[str, ...] = ()
     plan: FaultPlan = field(default_factory=FaultPlan)
     gaps: tuple[Gap, ...] = ()
+    unfired_rows: Sequence[str] = ()
 
     @property
     def holds(self) -> bool:
@@ -135,10 +138,12 @@ def explore(
         # A user's invariant may tell the causes apart that this reduction merges.
         reductions -= {"causes"}
     began = time.monotonic()
+    machines = []
 
     def search_with(chosen: frozenset[str], has_endless_retries: bool) -> Search:
         topology = scenario.topology
         cluster = make_cluster(protocol, profile, topology, asks, plan, chosen, has_endless_retries)
+        machines.append(cluster.host.machines)
         offers.add_moves(cluster)
         system = replace(cluster.system(scenario.name, add_faults), has_clock=has_clock)
         return Search(
@@ -168,6 +173,7 @@ def explore(
         selected=limits.only or (),
         plan=plan,
         gaps=tuple(gaps),
+        unfired_rows=unfired_rows(profile, {row for each in machines for row in each.fired}),
     )
     return explored if has_clock else _without_timed_waits(explored, protocol)
 

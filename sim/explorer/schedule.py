@@ -78,6 +78,7 @@ def _of_budget(scenario: Scenario, protocol: Protocol, profile: Profile) -> Faul
     plan = FaultPlan.anywhere(scenario.budget)
     without_moves = (*AT_START, *ALWAYS_TRIED)
     moving = [aim for aim in plan.aims if aim.strikes and aim.kind not in without_moves]
+    moving = [aim for aim in moving if not _changes_no_state(aim.kind, profile)]
     plan = replace(plan, must_fire=tuple((aim.kind, (aim.key,)) for aim in moving))
     if not scenario.budget.get("bootstrap_late"):
         return plan
@@ -89,6 +90,11 @@ def _of_budget(scenario: Scenario, protocol: Protocol, profile: Profile) -> Faul
     return plan
 
 
+def _changes_no_state(kind: str, profile: Profile) -> bool:
+    """Return whether a fault fires without a move: a wall clock jumps, and no timer follows it."""
+    return kind == "clock_offset" and not follows_wall_clock(profile)
+
+
 def _of_schedule(scenario: Scenario, profile: Profile) -> FaultPlan:
     aims: list[Aim] = []
     must_fire = []
@@ -97,7 +103,8 @@ def _of_schedule(scenario: Scenario, profile: Profile) -> FaultPlan:
         own = each.aims()
         aims += own
         is_delay = each.fault.kind.effect in DELAYS or each.cuts_router_off
-        if not is_delay and not each.is_late_server:
+        needs_move = not _changes_no_state(each.fault.kind.name, profile)
+        if needs_move and not is_delay and not each.is_late_server:
             must_fire.append((each.fault.kind.name, tuple(aim.key for aim in own)))
     late_servers = {each.fault.target for each in translations if each.is_late_server}
     long_outages = {each.engine for each in translations if each.is_long_outage}

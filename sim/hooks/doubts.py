@@ -29,14 +29,12 @@ def doubts(protocol: Protocol, names: Iterable[str], uncalled: Collection[str]) 
     found = []
     for name in names:
         hooks: type[Hooks] = protocol.hooks[name]
-        idle = [step for step in overridden(hooks) if f"{name}.{step}" in uncalled]
-        if idle == overridden(hooks):
-            found.append(f"no step of {name} was called, so this run says nothing about it")
-        else:
-            found += [
-                f"{name}.{step} was never called, so this run says nothing about it"
-                for step in idle
-            ]
+        found += [
+            f"your hook {name}.{step} was never called, so this run says nothing about it; "
+            "use a scenario or a fault that reaches this step"
+            for step in overridden(hooks)
+            if f"{name}.{step}" in uncalled
+        ]
         for method in filter(inspect.isfunction, own_members(hooks).values()):
             found += _false_comparisons(method)
     return found

@@ -195,6 +195,7 @@ class Fault:
 
     * at_s, for_s: when it begins, and how long it lasts.
     * trigger: a pattern of trace-event fields. ``at_s`` then counts from the first match.
+    * is_drawn: a seed has drawn it, so it may miss.
     """
 
     id: str
@@ -204,6 +205,7 @@ class Fault:
     for_s: float
     parameters: Mapping[str, Any]
     trigger: Mapping[str, Any] | None = None
+    is_drawn: bool = field(default=False, compare=False, repr=False)
 
     @property
     def peer(self) -> str:
@@ -283,6 +285,9 @@ def engine_kinds() -> dict[str, Kind]:
 
 # -- faults that a seed draws; reordering any two draws here changes the run of every seed
 
+AIMED_WITHIN_S: Final = 0.01
+"""An aimed fault acts this close to the arrival of its request, about the shortest transfer."""
+
 LATEST_START: Final = 0.95
 """A drawn fault begins within this share of the time for faults."""
 
@@ -342,7 +347,25 @@ def draw_fault(
         at_s=drawn.get("at_s", random_start_s),
         for_s=drawn["for_s"],
         parameters=parameters,
+        is_drawn=True,
     )
+
+
+def aimed(rng: random.Random, fault: Fault, arrival_s: float) -> Fault:
+    """Return a drawn fault that meets the request which arrives at this time.
+
+    Among a few short requests, a fault at a random time would nearly always miss.
+    """
+    if "at_s" in fault.kind.draw:
+        return fault
+    parameters = dict(fault.parameters)
+    if "share" in fault.kind.draw:
+        parameters["share"] = 1.0
+    if "after_s" in fault.kind.draw:
+        parameters["after_s"] = round(rng.uniform(0.0, AIMED_WITHIN_S), 4)
+    # Only a peer that is already known can be suspected. The others must see the request arrive.
+    offset_s = AIMED_WITHIN_S if fault.kind.name == "false_suspicion" else -AIMED_WITHIN_S
+    return replace(fault, at_s=round(max(arrival_s + offset_s, 0.0), 3), parameters=parameters)
 
 
 def prolonged(rng: random.Random, fault: Fault, until_s: float) -> Fault:

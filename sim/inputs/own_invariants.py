@@ -18,10 +18,13 @@ Check = Callable[[Any], bool | None]
 """A user's function that checks one event."""
 
 
-def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Monitor]], Invariant]:
+def invariant(
+    sentence: str, *, forbids_event: bool = False
+) -> Callable[[Callable[[Any], bool | None] | type[Monitor]], Invariant]:
     """Return a decorator that makes an invariant, named after what it decorates.
 
-    ``sentence`` states what must hold.
+    ``sentence`` states what must hold. A check in which the invariant is never called has no
+    verdict, unless ``forbids_event`` declares that its events are not meant to occur.
 
     A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It
     reports a violation with ``assert`` or by returning False, which may be NumPy's or torch's. It
@@ -43,7 +46,9 @@ def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Mo
         monitor.invariant = name
         _wrap_handlers(monitor)
         users_file = inspect.stack(0)[1].filename
-        return Invariant(name, name, "safety", monitor, sentence, origin=users_file)
+        return Invariant(
+            name, name, "safety", monitor, sentence, origin=users_file, forbids_event=forbids_event
+        )
 
     return define
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from kvpoll.sim.inputs.faults import Fault, draw_fault, engine_kinds, kinds
+from kvpoll.sim.inputs.faults import Fault, aimed, draw_fault, engine_kinds, kinds
 from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order_text import nodes_in, parse_line
@@ -78,9 +78,6 @@ EXPECTATION: Final = {
 ANY: Final = "*"
 """In an expectation's ``follows``: any other invariant may be violated too."""
 
-WIDENED: Final = ("S1", "S9", "L8", "L9", "L10", "L11", "L12")
-"""The invariants that detect more than they did in some release, whose files cannot list them."""
-
 _USER_INVARIANT: Final = re.compile(r"[A-Za-z_]\w{3,}")
 """A name that is too long to be a misspelled built-in invariant, such as "L12"."""
 
@@ -104,10 +101,8 @@ class Expectation:
     label: str = ""
 
     def allows(self, invariant: str) -> bool:
-        """Return whether an invariant may break. Those in ``WIDENED`` may follow any violation."""
-        if invariant in self.violates or ANY in self.violates:
-            return True
-        return invariant in WIDENED and bool(self.violates)
+        """Return whether an invariant may break."""
+        return invariant in self.violates or ANY in self.violates
 
 
 @dataclass(frozen=True)
@@ -222,11 +217,13 @@ class Scenario:
         for kind, count in sorted(self.budget.items()):
             if kind != TOTAL:
                 allowed += [kind] * count
-        rng = random.Random(f"{seed}/budget")
+        rng = random.Random(f"{self.seed + seed}/budget")
         drawn = rng.sample(allowed, min(self.budget[TOTAL], len(allowed)))
         faults = []
         for index, kind in enumerate(drawn):
             fault = draw_fault(rng, kinds()[kind], self.topology, self.timing.hostile_s)
+            if self.requests:
+                fault = aimed(rng, fault, rng.choice(self.requests).t)
             if kind in drawn[:index]:
                 # The injector tells faults apart by their ids.
                 fault = dataclasses.replace(fault, id=f"{kind}-{index}")

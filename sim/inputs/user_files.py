@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import note_input
 from kvpoll.spec.source import BadInput
 
 
@@ -31,6 +32,7 @@ def run_file(option: str, reference: str) -> tuple[dict[str, Any], str]:
         raise BadInput(
             f"{option} {reference}: no such Python file; expected FILE.py or FILE.py:NAME"
         )
+    note_input(path)
     file_limits.PYTHON.check(path.stat().st_size, file)
     try:
         # The file may import from the same folders as under `python -m pytest`.

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import note_input
 from kvpoll.spec.source import BadInput
 
 TITLE_LINES_MAX: Final = 20
@@ -90,6 +91,7 @@ def normalized(name: str) -> str:
 
 def read_records(path: Path, is_header: IsHeader) -> Iterator[Record]:
     """Yield each record of a file. Raises BadInput."""
+    note_input(path)
     try:
         with path.open("rb") as file:
             is_gzipped = file.peek(2).startswith(GZIP_MAGIC)

@@ -15,15 +15,17 @@ from kvpoll.sim.campaigns.shrink import DONE, Judge, Shrunk, Size
 from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
-from kvpoll.sim.outcomes.doubts import unfired_in, untested_in_run, untested_in_search
 from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations, unlisted
+from kvpoll.sim.outcomes.run_checks import fault_name
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
 from kvpoll.sim.outcomes.steps import steps_of
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.sim.simulator.run import Outcome
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.evidence.rendering import Evidence, Remark
+from kvpoll.spec.file_access import create_text
 from kvpoll.spec.invariants import Invariant
-from kvpoll.spec.invariants.coverage import Coverage, never_called, unchecked
+from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Pair
 
@@ -101,16 +103,18 @@ class Violation:
 class RunResult:
     """The result of one simulated run.
 
-    ``outcome`` has its counts, failure causes, latencies and faults.
+    ``outcome`` has its counts, failure causes, latencies and faults. ``conclusion`` has its
+    ``verdict``, and what is ``missing`` for one. The result is true only if it ``holds``.
     """
 
     prepared: Prepared
     outcome: Outcome
+    conclusion: Conclusion
 
     @property
     def holds(self) -> bool:
-        """Whether every invariant held."""
-        return self.outcome.holds
+        """Whether all that you asked for took effect, and every invariant held."""
+        return bool(self.conclusion)
 
     @property
     def interrupted(self) -> bool:
@@ -140,13 +144,21 @@ class RunResult:
     @property
     def unfired(self) -> list[str]:
         """The faults that had no effect, such as "rank_crash on D0 at 60 s"."""
-        return unfired_in(self.outcome)
+        return [
+            fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
+            for fault in self.outcome.faults
+            if fault.id in self.outcome.unfired
+        ]
+
+    @property
+    def faults_fired(self) -> list[bool]:
+        """For each fault, whether it had an effect."""
+        return [fault.id not in self.outcome.unfired for fault in self.outcome.faults]
 
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        hook_warnings = self.prepared.hook_warnings(self.outcome.uncalled)
-        return untested_in_run(self.prepared, self.outcome) + hook_warnings
+        return [*self.conclusion.missing, *self.conclusion.doubts]
 
     @property
     def deviations(self) -> list[str]:
@@ -156,7 +168,7 @@ class RunResult:
 
     @property
     def unlisted(self) -> list[str]:
-        """The broken invariants that the scenario's ``[[expect]]`` tolerates without listing."""
+        """The broken invariants that the scenario's ``[[expect]]`` allows only by its "*"."""
         return unlisted(self.outcome, self.prepared.expectation)
 
     @property
@@ -169,7 +181,8 @@ class RunResult:
         """Return what `kvpoll run --json` prints."""
         played = self.prepared.played
         workload = {} if played is None else {"workload": played.as_json()}
-        return as_object(self.outcome, self.prepared.expectation) | workload
+        record = as_object(self.outcome, self.prepared.expectation)
+        return record | self.conclusion.as_json() | workload
 
     def __repr__(self) -> str:
         return f"<RunResult of `{self.outcome.line}`: {_verdict(self)}>"
@@ -193,18 +206,20 @@ class Counterexample:
 class ExploreResult:
     """The result of an exploration.
 
-    ``counterexamples`` has one for each violated invariant, the shortest first.
+    ``counterexamples`` has one for each violated invariant, the shortest first. ``conclusion`` is
+    as for a run. The result is true only if it ``holds``.
     """
 
     prepared: Prepared
     explored: Explored
     counterexamples: tuple[Counterexample, ...]
     _line: str
+    conclusion: Conclusion
 
     @property
     def holds(self) -> bool:
-        """Whether every checked invariant held in the explored states. See ``complete``."""
-        return self.explored.holds
+        """Whether the search is complete, all that you asked for took effect, and nothing broke."""
+        return bool(self.conclusion)
 
     @property
     def complete(self) -> bool:
@@ -229,7 +244,7 @@ class ExploreResult:
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        return untested_in_search(self.prepared, self.explored)
+        return [*self.conclusion.missing, *self.conclusion.doubts]
 
     @property
     def coverage(self) -> Mapping[str, Coverage]:
@@ -267,12 +282,7 @@ class ExploreResult:
         return shlex.join(["kvpoll", "run", *plan.words])
 
     def __repr__(self) -> str:
-        extent = f"{self.states:,} states"
-        verdict = _verdict(self)
-        if self.holds and not self.complete:
-            verdict = "no violation so far"
-            extent += ", incomplete"
-        return f"<ExploreResult of `{self._line}`: {verdict}, {extent}>"
+        return f"<ExploreResult of `{self._line}`: {_verdict(self)}, {self.states:,} states>"
 
     def __bool__(self) -> bool:
         return self.holds
@@ -361,13 +371,9 @@ class ShrinkResult:
 
 
 def _verdict(result: RunResult | ExploreResult) -> str:
-    names = ", ".join(violation.invariant for violation in result.violations)
-    verdict = f"violates {names}" if names else "holds"
-    if result.holds and result.unfired:
-        verdict += f" (never fired: {', '.join(result.unfired)})"
-    if uncalled := never_called(result.coverage):
-        verdict += f" (never called: {', '.join(uncalled)})"
-    return verdict
+    if names := ", ".join(violation.invariant for violation in result.violations):
+        return f"violates {names}"
+    return "holds" if result.holds else f"no verdict ({'. '.join(result.conclusion.missing)})"
 
 
 def _save_scenario(prepared: Prepared) -> None:
@@ -379,9 +385,8 @@ def _save_scenario(prepared: Prepared) -> None:
 
 def _write(path: Path, text: str) -> Path:
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        # A file name in the text may be undecodable.
-        path.write_text(text, encoding="utf-8", errors="replace")
+        with create_text(path) as file:
+            file.write(text)
     except OSError as error:
         raise BadInput(
             f"{path}: cannot be written: {error.strerror}; choose another path"

@@ -17,6 +17,16 @@ PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
 
 def deviations(outcome: Outcome, expected: Expectation) -> list[str]:
     """Return one sentence for each way in which an outcome differs from an expectation."""
+    drawn = {fault.id for fault in outcome.faults if fault.is_drawn}
+    return [
+        *mismatches(outcome, expected),
+        *(f"{name} is inconclusive" for name in sorted(outcome.inconclusive)),
+        *(f"fault {name!r} never did anything" for name in outcome.unfired if name not in drawn),
+    ]
+
+
+def mismatches(outcome: Outcome, expected: Expectation) -> list[str]:
+    """Return the deviations that contradict an expectation. The others only leave it open."""
     unexpected = [name for name in outcome.violations if not expected.allows(name)]
     # A brief secondary violation can fit into the slack of real processes.
     optional = outcome.with_slack - set(expected.shows)
@@ -26,18 +36,13 @@ def deviations(outcome: Outcome, expected: Expectation) -> list[str]:
     return [
         *(f"{name} broke and was not expected to" for name in sorted(unexpected)),
         *(f"{name} was expected to break and did not" for name in sorted(missing)),
-        *(f"{name} is inconclusive" for name in sorted(outcome.inconclusive)),
         *(f"mark {mark!r} was never seen" for mark in missing_marks),
         *(f"no request failed with cause {cause!r}" for cause in missing_causes),
-        *(f"fault {fault!r} never did anything" for fault in outcome.unfired),
     ]
 
 
 def unlisted(outcome: Outcome, expected: Expectation | None) -> list[str]:
-    """Return the broken invariants that an expectation tolerates without listing them.
-
-    They are no deviation, so that a stored scenario keeps its verdict when a monitor improves.
-    """
+    """Return the broken invariants that an expectation allows only by its "*"."""
     if expected is None:
         return []
     broken = [name for name, _ in by_first_violation(outcome.violations)]
@@ -138,6 +143,7 @@ def shortfalls_json(outcome: Outcome) -> dict[str, Any]:
         "short_counts": outcome.short_counts,
         "unsent": outcome.unsent,
         "stayed": outcome.stayed,
+        "unfired_rows": outcome.unfired_rows,
         "caveats": outcome.caveats,
         "inconclusive": violation_objects(outcome.inconclusive, {}),
     }

@@ -1,7 +1,8 @@
 """Names the settings of a scenario or profile that a tool accepts, but does not apply.
 
 Refusing them would break files that several tools share. So they get a warning, which fails under
-``require_checked``. A setting that has its default value is never named.
+``require_checked``. A setting that has its default value is never named. A change that the user has
+made to the protocol is what the check is about, so there is no verdict if it is ``without_effect``.
 
 The tables say who reads which key. ``unapplied`` compares them with one run, and each function
 after it checks one part of the run's input.
@@ -18,8 +19,9 @@ from kvpoll.sim.inputs.faults import IGNORES, TOOLS, Fault
 from kvpoll.sim.inputs.model import PULL_SETTINGS
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.topology import Topology, rank_names
+from kvpoll.spec.defects import Defect
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.protocol import REFERENCE
+from kvpoll.spec.protocol import REFERENCE, base_of
 from kvpoll.spec.trace import covers
 
 Tool = Literal["run", "explore", "real", "engine"]
@@ -107,7 +109,7 @@ def unapplied(prepared: Prepared, tool: Tool) -> list[str]:
     """Return one warning for each group of settings that this tool leaves out."""
     warnings: list[str] = []
     warnings += _ignored_keys(prepared, tool)
-    warnings += _ignored_in_profile(prepared)
+    warnings += _ignored_in_profile(prepared, is_own=False)
     if prepared.plan.fault_mode == "scenario":
         for fault in prepared.scenario.faults:
             warnings += _ignored_in_fault(prepared, fault)
@@ -115,6 +117,14 @@ def unapplied(prepared: Prepared, tool: Tool) -> list[str]:
     if tool != "explore":
         warnings += _cut_workload(prepared)
     return warnings
+
+
+def without_effect(prepared: Prepared) -> list[str]:
+    """Describe the user's changes to the protocol, and the faults, that no tool can apply here."""
+    problems = list(_ignored_in_profile(prepared, is_own=True))
+    for fault in prepared.scenario.faults if prepared.has_own_faults else ():
+        problems += _unread_clock(prepared, fault)
+    return problems
 
 
 def _warn_if_any(subject: str, names: list[str], remedy: str = "leave that out") -> Iterator[str]:
@@ -185,15 +195,24 @@ def _modes_of(prepared: Prepared) -> Iterator[str]:
 # -- the profile
 
 
-def _ignored_in_profile(prepared: Prepared) -> Iterator[str]:
-    """Warn of the rows, decisions and timeouts of the profile that nothing reads."""
+def _ignored_in_profile(prepared: Prepared, *, is_own: bool) -> Iterator[str]:
+    """Describe the rows, decisions and timeouts of the profile that nothing reads.
+
+    is_own: those that the user has added, and not those of the bundled profile below them.
+    """
     profile = prepared.profile
     reference = prepared.scenario.tuned(prepared.protocol.profile(REFERENCE))
-    changed = [name for name, value in profile.values.items() if value != reference[name]]
+    base = prepared.scenario.tuned(prepared.protocol.profile(base_of(profile.name)))
+    changed = [
+        name
+        for name, value in profile.values.items()
+        if value != reference[name] and is_own == (value != base[name])
+    ]
+    defects = [defect for defect in profile.defects if is_own == (defect not in base.defects)]
 
     if prepared.pulls:
         unread = [name for name in changed if name not in READ_UNDER_PULL]
-        unread += _push_only_rows(prepared)
+        unread += _push_only_rows(defects)
         yield from _warn_if_any("the pull protocol", unread, "use a profile with transfer=push")
     else:
         unread = [name for name in changed if name in PULL_SETTINGS]
@@ -205,9 +224,9 @@ def _ignored_in_profile(prepared: Prepared) -> Iterator[str]:
             yield f"{name}={profile[name]} has no effect; set {feature} in [model]"
 
 
-def _push_only_rows(prepared: Prepared) -> Iterator[str]:
+def _push_only_rows(defects: list[Defect]) -> Iterator[str]:
     """Name the defects' rows that the pull protocol ignores: it uses only the router's table."""
-    for defect in prepared.profile.defects:
+    for defect in defects:
         changed_roles = {role for role, lines in defect.lines.items() if lines}
         if changed_roles - {"router"}:
             yield f"the rows of {defect.name}"
@@ -217,7 +236,7 @@ def _push_only_rows(prepared: Prepared) -> Iterator[str]:
 
 
 def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
-    """Warn of a fault that ignores a part of its target, or that cannot have an effect."""
+    """Warn of a fault that ignores a part of its target."""
     name = fault.kind.name
     effect = fault.kind.effect
     # A request gets its room before it gets its replicas.
@@ -227,14 +246,17 @@ def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
     if effect == "stage_abort" and not _names_whole_stage(fault):
         yield f"{name} ignores the rank in {fault.target}; name the engine, and set `stage`"
 
+
+def _unread_clock(prepared: Prepared, fault: Fault) -> Iterator[str]:
+    """Describe a fault that moves a wall clock, if the pull protocol never reads one."""
     # An expected run may be the control of another, in which the offset does matter.
     profiles = [prepared.profile]
     if prepared.expectation is not None:
         profiles += [expected.profile for expected in prepared.scenario.expectations]
     compares_clocks = any(profile["lease_check"] == "holder_clock" for profile in profiles)
-    if effect == "jump_clock" and prepared.pulls and not compares_clocks:
+    if fault.kind.effect == "jump_clock" and prepared.pulls and not compares_clocks:
         yield (
-            f"{name} changes nothing here; "
+            f"{fault.kind.name} changes nothing here; "
             "the pull protocol reads a wall clock only with lease_check=holder_clock"
         )
 

@@ -38,6 +38,7 @@ from kvpoll.sim.simulator.sessions import send_later_turns
 from kvpoll.sim.simulator.world import Enough as Enough
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants import Coverage
+from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_ASSIGNED, WITH_PEERS, Healed, Pair, Stream, Violated, encode
@@ -81,6 +82,7 @@ class Outcome:
     inconclusive: invariant id -> its first missed time bound, if that came after such a lag.
     short_counts: fault id -> how often it struck, if that was less often than its ``count``.
     with_slack: the invariants whose time bounds were longer than in a simulation.
+    unfired_rows: the "file:line" of each row of the user's defects that no machine took.
     """
 
     scenario: str
@@ -112,6 +114,7 @@ class Outcome:
     inconclusive: dict[str, Violated] = field(default_factory=dict)
     short_counts: dict[str, int] = field(default_factory=dict)
     with_slack: frozenset[str] = frozenset()
+    unfired_rows: list[str] = field(default_factory=list)
 
     @property
     def holds(self) -> bool:
@@ -234,6 +237,7 @@ class Run:
             short_counts=injector.short_counts,
             unsent=0 if self.scenario.order else count_unsent(arrivals, world.now),
             stayed=cluster.router.stayed,
+            unfired_rows=unfired_rows(self.profile, world.machines.fired),
         )
 
     def _make_world(self, stream: Stream) -> World:

@@ -39,6 +39,7 @@ class Invariant:
     sentence: what it requires.
     waits_for: what a run needs for the check to apply, or None if it applies to every run.
     origin: for a user's own invariant, the file that defines it.
+    forbids_event: its events are not meant to occur, so it holds even if it is never called.
     """
 
     id: str
@@ -48,6 +49,7 @@ class Invariant:
     sentence: str
     waits_for: str | None = None
     origin: str | None = None
+    forbids_event: bool = False
 
     @property
     def label(self) -> str:

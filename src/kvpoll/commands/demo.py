@@ -16,9 +16,11 @@ from kvpoll.commands.verdict import show_checked
 from kvpoll.sim.campaigns.plan import MAIN, Plan, prepare
 from kvpoll.sim.campaigns.races import Row
 from kvpoll.sim.outcomes.results import as_object, in_order
+from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.outcomes.symptoms import symptom, with_names
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.adapters import ADAPTERS
+from kvpoll.spec.conclusion import Conclusion, of_all
 from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.protocol import REFERENCE
 
@@ -59,7 +61,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     main = read([*RUN, *seed])
     with screen.step("step 1 of 4, the known races"):
         rows = reproduce.play(races, screen)
-    if reproduce.status(rows) == INTERRUPTED and not arguments.json:
+    if rows[-1].outcome.interrupted and not arguments.json:
         _show_races(rows, arguments.verbose, screen)
         return INTERRUPTED
     with screen.step("step 2 of 4, traffic with faults"):
@@ -96,7 +98,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             "bold",
         )
         if arguments.verbose:
-            run.show(prepared, outcome, None, screen)
+            run.show(prepared, outcome, conclude_run(prepared, outcome), None, screen)
         else:
             _show_run(outcome, screen)
         _show_adapters(as_adapters, screen)
@@ -105,10 +107,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             prove.show_summary(proof, screen)
         screen.say(NEXT)
         screen.command(f"kvpoll demo --seed {arguments.seed}")
-    statuses = [reproduce.status(rows), *map(run.status, outcomes)]
+    if rows[-1].outcome.interrupted or outcomes[-1].interrupted:
+        return INTERRUPTED
+    conclusions = [row.conclusion for row in rows]
+    conclusions.append(conclude_run(prepared, outcome))
+    # An adapter's settings rule out some of the races' faults, so only a violation counts there.
+    conclusions += [Conclusion(is_broken=not played.holds) for played in outcomes]
     if proof is not None:
-        statuses.append(prove.status(proof))
-    return max(statuses)
+        conclusions.append(proof.conclusion)
+    return of_all(conclusions).status()
 
 
 def _prove(screen: Screen) -> ProofResult | None:

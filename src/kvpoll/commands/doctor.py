@@ -12,13 +12,15 @@ from typing import Final
 from kvpoll.commands import doctor_hosts
 from kvpoll.commands.doctor_hosts import read_options, read_secret, show_leads
 from kvpoll.commands.options import Parser, lasting
-from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
+from kvpoll.commands.screen import Screen
+from kvpoll.commands.status import exit_status
 from kvpoll.harness.peer_check import PeerCheck
 from kvpoll.harness.transport_check import try_one
 from kvpoll.moved import forward
 from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.runtime.transports import installed_names
 from kvpoll.runtime.transports.agents import setup_checks
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.source import BadInput, nearest
 
 DEFAULTS: Final = ("shm", "tcp")
@@ -32,7 +34,7 @@ def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll doctor``."""
     parser.exit_status = (
         "Exit status: 1 if a named transport fails (without names, shm or tcp), "
-        "or a step of --peer or --hosts."
+        "or a step of --peer or --hosts; 4 if such a step is skipped or unproven."
     )
     parser.add_argument(
         "names",
@@ -106,12 +108,13 @@ def _check_transports(arguments: argparse.Namespace, screen: Screen) -> int:
             findings.append(try_one(name, arguments.limit_s))
     required = arguments.names or DEFAULTS
     failed = [name for name, usable, _ in findings if name in required and not usable]
-    is_healthy = not failed
+    conclusion = Conclusion(is_broken=bool(failed))
     leads = setup_checks.observed()
     if arguments.json:
         screen.json(
             {
-                "healthy": is_healthy,
+                "healthy": bool(conclusion),
+                **conclusion.as_json(),
                 "findings": [finding._asdict() for finding in findings],
                 "leads": leads,
             }
@@ -124,7 +127,7 @@ def _check_transports(arguments: argparse.Namespace, screen: Screen) -> int:
         which = "named" if arguments.names else "default"
         screen.conclude(", ".join(failed), f"the {which} transports work")
         screen.say(" ".join(["kvpoll", "doctor", *arguments.names]))
-    return HOLDS if is_healthy else VIOLATED
+    return exit_status(conclusion, screen)
 
 
 def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -146,10 +149,13 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
             steps.append(step)
             show_status(f"{step.step}: {step.result}")
     failed = steps[-1].step if steps[-1].result == "failed" else None
+    skipped = [f"{name} was skipped: {note}" for name, result, note in steps if result == "skipped"]
+    conclusion = Conclusion(is_broken=failed is not None, undecided=skipped)
     if arguments.json:
         screen.json(
             {
-                "healthy": failed is None,
+                "healthy": bool(conclusion),
+                **conclusion.as_json(),
                 "failed": failed,
                 "steps": [step._asdict() for step in steps],
             }
@@ -157,8 +163,9 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         screen.table(("step", "result", "note"), [list(step) for step in steps])
         screen.say()
-        screen.conclude(failed or "", "no step failed")
-    return HOLDS if failed is None else VIOLATED
+        if failed or conclusion:
+            screen.conclude(failed or "", "no step failed")
+    return exit_status(conclusion, screen)
 
 
 __getattr__ = forward(__name__)

@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.commands.options import unwritable
-from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
+from kvpoll.commands.screen import Screen
+from kvpoll.commands.status import exit_status
 from kvpoll.harness.qualification.allocators import KINDS
 from kvpoll.harness.qualification.rank import PORTS, Setup
-from kvpoll.harness.qualification.report import Report
+from kvpoll.harness.qualification.report import Report, conclude
 from kvpoll.harness.qualification.server import Server, read_server
 from kvpoll.harness.qualification.session import GPU_MIB, HOST_MIB, Session
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_host, resolve
@@ -23,6 +24,7 @@ from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.runtime.transports import checked, installed_names, properties_of
 from kvpoll.spec import file_limits
 from kvpoll.spec.causes import known_causes
+from kvpoll.spec.file_access import encoded_for, require_no_input
 from kvpoll.spec.source import BadInput
 
 FLAGS: Final = (
@@ -115,12 +117,13 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             session.run(prefill_host, local_prefill, arguments.mib)
         finally:
             _write(path, session.report)
+    conclusion = conclude(session.report)
     if arguments.json:
         screen.json(session.report)
     else:
         _show_result(session, has_chosen_devices=bool(arguments.devices), screen=screen)
         screen.say(f"report: {path}")
-    return HOLDS if session.report["healthy"] else VIOLATED
+    return exit_status(conclusion, screen)
 
 
 def _origin_of_options(server: Server) -> str:
@@ -135,9 +138,9 @@ def _show_result(session: Session, has_chosen_devices: bool, screen: Screen) -> 
     screen.say()
     for role, host in hosts.items():
         show_leads(role, host.get("leads", {}), screen)
-    screen.conclude(
-        session.report["problem"] or ", ".join(session.steps("failed")), "no step failed"
-    )
+    failure = session.report["problem"] or ", ".join(session.steps("failed"))
+    if failure or session.report["healthy"]:
+        screen.conclude(failure, "no step failed")
     if unproven := session.steps("unproven"):
         screen.say(f"unproven: {', '.join(unproven)}", "yellow")
     if not has_chosen_devices and not all(host["gpus"] for host in hosts.values()):
@@ -211,8 +214,10 @@ def _setup(arguments: argparse.Namespace, role: str, host: str, is_alone: bool) 
 
 
 def _write(path: Path, report: Report) -> None:
+    require_no_input(path)
+    text = json.dumps(report, indent=1) + "\n"
     try:
-        path.write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
+        path.write_bytes(encoded_for(path, text.encode()))
     except OSError as error:
         raise unwritable(path, error, "--report") from None
 

@@ -14,8 +14,9 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from kvpoll.commands.screen import VIOLATED, Screen, seconds
-from kvpoll.commands.verdict import report_untested, show_view_command
+from kvpoll.commands.screen import Screen, seconds
+from kvpoll.commands.status import exit_status
+from kvpoll.commands.verdict import show_view_command
 from kvpoll.harness.engine_run import check, pair_class, serving, stage
 from kvpoll.harness.incident import SIDES
 from kvpoll.harness.incident_result import LOOKS_S, Answer, Result
@@ -23,7 +24,10 @@ from kvpoll.harness.signals import handling_signals
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.outcomes.doubts import NO_REQUEST
+from kvpoll.sim.outcomes.run_checks import NO_DRAWN_FAULT, TO_FIRE
 from kvpoll.sim.outcomes.unapplied import unapplied
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 
@@ -56,17 +60,32 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
         )
         show_status(f"{scenario.name}: sending requests, injecting faults, then checking memory")
         stage(pair, prepared, arguments.seed, result, channel)
-        kept = _keep_traces(folder) if result.problems and not arguments.json else None
+        kept = _keep_traces(folder) if result.failures and not arguments.json else None
     line = prepared.plan.line(arguments.seed, "--engine", engine, "--connector", connector)
+    conclusion = conclude(prepared, result)
     if arguments.json:
-        screen.json({**asdict(result), "problems": result.problems, "repeat": line})
+        screen.json(
+            {**asdict(result), **conclusion.as_json(), "problems": result.problems, "repeat": line}
+        )
     else:
-        show(scenario, result, screen)
+        show(scenario, result, conclusion, screen)
         if kept is not None:
             show_view_command(shlex.join(["kvpoll", "validate", kept]), screen)
         screen.say(line)
-    status = report_untested(result.untested, screen, is_error=arguments.require_checked)
-    return VIOLATED if result.problems else status
+    return exit_status(conclusion, screen, require_checked=arguments.require_checked)
+
+
+def conclude(prepared: Prepared, result: Result) -> Conclusion:
+    """Conclude a run on real servers."""
+    idle = [] if result.answers or result.probes else [NO_REQUEST]
+    doubts = list(result.untested)
+    if prepared.has_own_faults:
+        idle += [f"your fault never fired: {name}; {TO_FIRE}" for name in result.unfired]
+    elif result.unfired and not result.fired:
+        idle.append(NO_DRAWN_FAULT)
+    elif result.unfired:
+        doubts.append(f"drawn faults that never fired: {', '.join(result.unfired)}")
+    return Conclusion(is_broken=bool(result.failures), idle=idle, doubts=doubts)
 
 
 @contextlib.contextmanager
@@ -98,7 +117,7 @@ def _keep_traces(folder: Path) -> str | None:
     return kept
 
 
-def show(scenario: Scenario, result: Result, screen: Screen) -> None:
+def show(scenario: Scenario, result: Result, conclusion: Conclusion, screen: Screen) -> None:
     """Print the clients' responses, the memory that stayed held, and any problems."""
     screen.prose(f"{scenario.name}: {scenario.title}")
     screen.say(f"two {result.engine} servers with the {result.connector} connector")
@@ -117,12 +136,14 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
         fired = ", ".join(result.fired) or "none"
         marks = ", ".join(result.marks) or "none"
         screen.say(f"faults that fired: {fired}; marks: {marks}")
-    for problem in result.problems:
+    for problem in result.failures:
         screen.say(problem, "red")
-    if result.problems:
+    if conclusion.is_broken:
         screen.say("FAILED", "red")
-    else:
+    elif conclusion:
         screen.say("passed", "green")
+    else:
+        screen.say("no verdict", "bold")
 
 
 def _list_answers(answers: list[Answer], screen: Screen) -> None:

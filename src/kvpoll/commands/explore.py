@@ -23,8 +23,17 @@ from kvpoll.commands.options import (
     lasting,
 )
 from kvpoll.commands.plan import doubts, plan_of
-from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import report_untested, show_coverage, show_view_command
+from kvpoll.commands.screen import (
+    DEFECT,
+    HOLDS,
+    INCONCLUSIVE,
+    INTERRUPTED,
+    VIOLATED,
+    Screen,
+    plural,
+)
+from kvpoll.commands.status import exit_status
+from kvpoll.commands.verdict import show_coverage, show_view_command
 from kvpoll.harness.signals import handling_signals
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.campaigns.plan import Prepared, prepare
@@ -34,6 +43,8 @@ from kvpoll.sim.explorer.search import Broken, Progress
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput, nearest
+
+BY_SEVERITY: Final = (HOLDS, INCONCLUSIVE, VIOLATED, DEFECT, INTERRUPTED)
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -118,15 +129,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     # All are read first, so that a mistake in the last one does not wait for the other searches.
     names = (arguments.scenario, *arguments.more)
     scenarios = [prepare(replace(plan_of(arguments), scenario=name)) for name in names]
-    worst = HOLDS
+    statuses: list[int] = []
     for prepared in scenarios:
         known = prepared.protocol.invariants
         if arguments.show is not None and arguments.show not in known:
             suggestion = nearest(arguments.show, known)
             raise BadInput(f"--show: unknown invariant {arguments.show!r}{suggestion}")
-        if worst != INTERRUPTED:
-            worst = max(worst, _explore(prepared, arguments, screen))
-    return worst
+        if INTERRUPTED not in statuses:
+            statuses.append(_explore(prepared, arguments, screen))
+    return max(statuses, key=BY_SEVERITY.index)
 
 
 def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -141,16 +152,17 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
     }
     written = {name: path for name, path in paths.items() if path is not None}
     if arguments.json:
-        screen.json({**as_object(result.explored, written), "repeat": result.repeat})
+        found = as_object(result.explored, written)
+        screen.json({**found, **result.conclusion.as_json(), "repeat": result.repeat})
     else:
         _show(result, written, arguments.show, screen, verbose=arguments.verbose)
         screen.command(result.repeat, "to repeat the search")
-    untested_status = report_untested(result.untested, screen, is_error=arguments.require_checked)
+    status = exit_status(result.conclusion, screen, require_checked=arguments.require_checked)
     if len(written) < len(paths):
         return DEFECT
     if result.explored.stopped == "interrupted":
         return INTERRUPTED
-    return untested_status if result.explored.holds else VIOLATED
+    return status
 
 
 def _search(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> sim.ExploreResult:
@@ -205,7 +217,6 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
     }
     return {
         "model": explored.scenario.name,
-        "verdict": "holds" if explored.holds else "breaks",
         "complete": not explored.stopped,
         "bytes": explored.bytes,
         "scenario": explored.scenario.name,
@@ -226,9 +237,9 @@ STOPPED: Final = {
     "interrupted": (
         "interrupted: the results are partial, and the next run starts from the beginning"
     ),
-    "limit": "state limit reached: the results are partial; raise --states to go further",
+    "limit": "state limit reached: the results are partial",
     "depth": "stopped early, as asked: the results are partial",
-    "memory": "memory limit reached: the results are partial; raise --memory to go further",
+    "memory": "memory limit reached: the results are partial",
 }
 
 
@@ -255,8 +266,10 @@ def _show(
     if explored.holds:
         if explored.stopped:
             screen.say("no verdict: nothing broke so far, but the search is incomplete", "bold")
-        elif explored.unjudged.keys() >= result.prepared.protocol.invariants.keys():
-            screen.say("no verdict: nothing broke, but no invariant could be checked", "bold")
+        elif not result.holds:
+            screen.say(
+                "no verdict: nothing broke, but not all that was asked for was checked", "bold"
+            )
         else:
             screen.say("holds: no checked invariant breaks in any interleaving", "green")
         _show_checked(result, screen, verbose=verbose)

@@ -10,14 +10,16 @@ import shlex
 import signal
 import sys
 from collections import defaultdict
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from kvpoll.commands.options import folder_to_write, lasting, unwritable, whole
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
+from kvpoll.commands.fuzz_files import check_outputs, plain_log
+from kvpoll.commands.options import folder_to_write, lasting, whole
+from kvpoll.commands.screen import INTERRUPTED, Screen
+from kvpoll.commands.status import exit_status
 from kvpoll.harness.signals import handling_signals
 from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.extras import how_to_install
@@ -158,6 +160,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     except ModuleNotFoundError as error:
         raise BadInput(f"`kvpoll fuzz` needs {error.name}: {how_to_install(error.name)}") from None
     backend = _backend(arguments.backend)
+    check_outputs(arguments)
     if arguments.decode:
         backend = api.vllm_connector(backend, arguments.decode)
     if arguments.schedulers or arguments.no_schedulers:
@@ -165,14 +168,17 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if settings := _engine_settings(arguments):
         backend = api.configured(backend, **settings)
     # With SIGTERM treated as Ctrl-C, a CI job that times out still gets its summary.
-    with handling_signals(signal.default_int_handler, signal.SIGTERM):
+    with (
+        handling_signals(signal.default_int_handler, signal.SIGTERM),
+        plain_log(arguments.log) as arguments.log,
+    ):
         if arguments.replay is None:
             return _search(api, backend, arguments, screen)
         return _replay(api, backend, arguments, screen)
 
 
 def _check_options(arguments: argparse.Namespace) -> None:
-    """Raise BadInput for options that contradict each other, or a log that cannot be written."""
+    """Raise BadInput for options that contradict each other."""
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
     for name in ("budget", "seed", "corpus"):
@@ -185,11 +191,6 @@ def _check_options(arguments: argparse.Namespace) -> None:
             )
     if arguments.update_known and not arguments.known:
         raise BadInput("--update-known needs --known FILE")
-    if arguments.log:
-        try:
-            arguments.log.open("a").close()
-        except OSError as error:
-            raise unwritable(arguments.log, error) from None
 
 
 def _engine_settings(arguments: argparse.Namespace) -> dict[str, str]:
@@ -330,6 +331,9 @@ def _conclude(
     from kvpoll.commands.fuzz_summary import list_findings, show_summary
     from kvpoll.fuzzing.searching.grouping import reading_order
 
+    conclusion = report.conclusion
+    if arguments.update_known:  # The findings are known now.
+        conclusion = replace(conclusion, is_broken=False)
     saved = list(zip(report.findings, saver.paths, strict=False))
     saved.sort(key=lambda pair: reading_order(pair[0]))
     if arguments.json:
@@ -345,7 +349,7 @@ def _conclude(
             "corpus": len(report.corpus),
             "gaps": sorted(report.gaps),
         }
-        screen.json(vars(report) | converted)
+        screen.json(vars(report) | converted | conclusion.as_json())
     else:
         show_summary(report, arguments, screen)
         list_findings(saved, screen)
@@ -356,7 +360,7 @@ def _conclude(
             )
     if report.interrupted:
         return INTERRUPTED
-    return VIOLATED if report.findings and not arguments.update_known else HOLDS
+    return exit_status(conclusion, screen)
 
 
 def _replay(api: ModuleType, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -365,27 +369,18 @@ def _replay(api: ModuleType, backend: Any, arguments: argparse.Namespace, screen
         finding = api.replay(
             backend, arguments.replay, real_time=arguments.real_time, log=arguments.log
         )
-    checked_before = api.checked_in(Path(arguments.replay))
-    unchecked = [name for name in checked_before if name not in finding.invariants]
-    if unchecked:
-        remedy = "it was found with another backend"
-        if "S7" in unchecked:  # Only the real schedulers can break it.
-            remedy = "add --schedulers to run it as it was found"
-        screen.error(
-            f"this run did not check {', '.join(unchecked)}, unlike the saved one; {remedy}"
-        )
-    if finding.unfired and not finding.violations:
-        screen.warn(f"faults that never fired: {', '.join(finding.unfired)}")
     path = _save(finding, folder, arguments) if folder else None
     if arguments.json:
-        screen.json(_as_json(finding, path))
+        screen.json(_as_json(finding, path) | finding.conclusion.as_json())
     else:
-        screen.say(repr(finding) if finding.violations else f"every invariant holds\n{finding!r}")
+        if not finding.violations:
+            screen.say("every invariant holds" if finding.conclusion else "no verdict")
+        screen.say(repr(finding))
         for outcome in finding.requests:
             screen.say(str(outcome))
         if path:
             screen.say(shlex.join(["kvpoll", "view", str(path)]))
-    return VIOLATED if finding.violations else HOLDS
+    return exit_status(finding.conclusion, screen)
 
 
 def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path:

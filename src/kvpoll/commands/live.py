@@ -18,9 +18,9 @@ from rich.table import Table
 from rich.text import Text
 
 from kvpoll.commands import run
-from kvpoll.commands.options import open_to_write
 from kvpoll.commands.real import real_run_of
-from kvpoll.commands.screen import Screen
+from kvpoll.commands.screen import INTERRUPTED, Screen
+from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import most_frequent_first
 from kvpoll.harness.cluster.channel import pages_by_state
 from kvpoll.harness.cluster.launcher import Launcher, Member
@@ -29,7 +29,9 @@ from kvpoll.harness.supervised import Supervised
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.outcomes.results import as_object
+from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.outcomes.symptoms import symptom
+from kvpoll.spec.file_access import create_text
 from kvpoll.spec.invariants import PAUSE
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan, FaultEnded, NodeStopped
@@ -178,16 +180,16 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
 
         real_run.make_phases = make_phases
         if record is not None:
-            real_run.trace = stack.enter_context(open_to_write(record))
+            real_run.trace = stack.enter_context(create_text(record))
         if live is not None:
             stack.enter_context(live)
         outcome = real_run()
+    conclusion = conclude_run(prepared, outcome, "real")
     if arguments.json:
-        screen.json(as_object(outcome, prepared.expectation))
+        screen.json(as_object(outcome, prepared.expectation) | conclusion.as_json())
     else:
-        run.show(prepared, outcome, record, screen)
-    screen.warn(*outcome.caveats)
-    return run.status(outcome)
+        run.show(prepared, outcome, conclusion, record, screen)
+    return INTERRUPTED if outcome.interrupted else exit_status(conclusion, screen)
 
 
 def _observers(
@@ -204,7 +206,7 @@ def _observers(
         print(f"metrics at http://127.0.0.1:{port}/metrics", file=sys.stderr, flush=True)
         observers.append(lambda watched: metrics.update(watched.launcher))
     if getattr(arguments, "picture", None) is not None:
-        file = stack.enter_context(open_to_write(Path(arguments.picture)))
+        file = stack.enter_context(create_text(Path(arguments.picture)))
         kills_s = [
             fault.at_s + 1.0 for fault in prepared.scenario.faults if fault.id.startswith("kill")
         ]

@@ -8,7 +8,7 @@ import tempfile
 import textwrap
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput, nearest
@@ -142,18 +142,16 @@ def add_checks(parser: argparse.ArgumentParser) -> None:
     add_hooks(parser, "simulate with your own bug: the class of hooks NAME, or all of the file's")
 
 
-REQUIRE_CHECKED_HELP: Final = (
-    "exit with status 1 if there is nothing to check, a fault never fires, a search is "
-    "incomplete, an invariant from --check is never called, or one breaks that "
-    "[[expect]] does not list (default: warn)"
-)
-
-
-def add_require_checked(
-    parser: argparse.ArgumentParser, help_text: str = REQUIRE_CHECKED_HELP
-) -> None:
+def add_require_checked(parser: argparse.ArgumentParser) -> None:
     """--require-checked"""
-    parser.add_argument("--require-checked", action="store_true", help=help_text)
+    parser.add_argument(
+        "--require-checked",
+        action="store_true",
+        help=(
+            "also fail for a warning: a drawn fault misses, a fault is cut short, a setting is not "
+            "applied, or an invariant breaks that [[expect]] allows only by its wildcard"
+        ),
+    )
 
 
 def add_hooks(parser: argparse.ArgumentParser, help_text: str) -> None:
@@ -278,16 +276,6 @@ lasting = _number(float, "a number above 0", lambda number: 0 < number < float("
 def unwritable(path: Path, error: OSError, instead: str = "path") -> BadInput:
     """Return the error for a file or folder that cannot be written."""
     return BadInput(f"{path}: cannot be written: {error.strerror}; choose another {instead}")
-
-
-def open_to_write(path: Path) -> IO[str]:
-    """Open a text file for writing, and create its folder if need be. Raises BadInput."""
-    try:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        # A file name in the text may be undecodable.
-        return path.open("w", encoding="utf-8", errors="replace")
-    except OSError as error:
-        raise unwritable(path, error) from None
 
 
 def folder_to_write(path: Path) -> Path:

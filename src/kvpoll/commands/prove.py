@@ -14,8 +14,8 @@ from kvpoll.commands.options import (
     add_require_checked,
     add_verbose,
 )
-from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
-from kvpoll.commands.verdict import report_untested
+from kvpoll.commands.screen import Screen
+from kvpoll.commands.status import exit_status
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.protocol import REFERENCE
 
@@ -34,13 +34,12 @@ def add(parser: Parser) -> None:
     add_profile(parser, REFERENCE, "profile whose tables are proved (default: reference)")
     add_adapter(parser)
     add_defects(parser)
-    add_require_checked(
-        parser,
-        "exit with status 1 if a row of yours never fires, or any property is undecided "
-        "(default: warn)",
-    )
+    add_require_checked(parser)
     add_verbose(parser, "also show what each property and assumption means, and unreached rows")
-    parser.exit_status = "Exit status: 0 proved, 1 violated or not proved, 2 invalid input."
+    parser.exit_status = (
+        "Exit status: 0 proved, 1 violated, 2 invalid input, "
+        "4 undecided, or a row of yours never fires."
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -59,13 +58,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(result.as_json())
     else:
         _show(result, screen, arguments.verbose)
-    unchecked = report_untested(result.warnings, screen, is_error=arguments.require_checked)
-    return max(status(result), unchecked)
-
-
-def status(result: ProofResult) -> int:
-    """Return the exit status of a proof."""
-    return HOLDS if result.is_proved else VIOLATED
+    return exit_status(result.conclusion, screen, require_checked=arguments.require_checked)
 
 
 def show_summary(result: ProofResult, screen: Screen) -> None:
@@ -95,18 +88,17 @@ def _show(result: ProofResult, screen: Screen, verbose: bool) -> None:
 
 def _show_headline(result: ProofResult, screen: Screen) -> None:
     violated = [f"{found.role} {found.name}" for found in result.failures if found.counterexample]
-    verdicts = {found.verdict for table in result.tables for found in table.properties}
     if violated:
         screen.wrap(f"violated: {', '.join(violated)}", style=STYLES["violated"])
-    elif not result.is_proved:
+    elif result.failures or result.obstacles:
         screen.wrap("not proved, and no counterexample was found", style=STYLES["not proved"])
-    elif verdicts == {"proved"}:
+    elif result.is_proved:
         text = (
             f"proved, given the assumptions: {result.profile} is safe, and neither hangs nor leaks"
         )
         screen.wrap(text, style=STYLES["proved"])
     else:
-        text = f"partly proved: some properties of {result.profile} are undecided"
+        text = "no verdict: every property is proved, but a row of yours never fires"
         screen.wrap(text, style=STYLES["not proved"])
 
 

@@ -19,29 +19,28 @@ from kvpoll.commands.options import (
     add_seed,
     add_verbose,
     check_dependent_options,
-    open_to_write,
     repeated,
 )
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import (
-    HOLDS,
-    INCONCLUSIVE,
     INTERRUPTED,
-    VIOLATED,
     Screen,
     plural,
     seconds,
 )
-from kvpoll.commands.verdict import report_untested, show_causes, show_reason, show_violations
+from kvpoll.commands.status import exit_status
+from kvpoll.commands.verdict import show_causes, show_reason, show_violations
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.causes import find_causes
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.races import Row, choose, race_names
 from kvpoll.sim.hooks.loading import load_hooks
-from kvpoll.sim.outcomes.doubts import untested_in_run
-from kvpoll.sim.outcomes.results import as_object, in_order, unlisted_messages
+from kvpoll.sim.outcomes.results import as_object, in_order
+from kvpoll.sim.outcomes.run_checks import compare_run
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.sim.simulator.run import Run
+from kvpoll.spec.conclusion import Conclusion, Status, of_all
+from kvpoll.spec.file_access import create_text
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -49,7 +48,8 @@ from kvpoll.spec.source import BadInput
 def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll reproduce``."""
     parser.exit_status = (
-        "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
+        "Exit status: 0 if every run matches its scenario's expectation, 1 if one does not, "
+        "4 if one has no verdict."
     )
     parser.add_argument(
         "names",
@@ -76,24 +76,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     check_dependent_options(arguments)
     rows = play(arguments, screen, with_causes=True)
     line = _repeat_command(arguments)
+    conclusion = of_all([row.conclusion for row in rows])
     if arguments.json:
-        screen.json({"rows": [as_row(row) for row in rows], "repeat": line})
+        screen.json({**conclusion.as_json(), "rows": [as_row(row) for row in rows], "repeat": line})
     else:
         show(rows, screen, arguments.verbose)
         screen.command(line)
-    untested = list(dict.fromkeys(text for row in rows for text in row.untested))
-    untested_status = report_untested(untested, screen, is_error=arguments.require_checked)
-    return status(rows) or untested_status
-
-
-def status(rows: Sequence[Row]) -> int:
-    """The exit status: 0 if every run matches its scenario's expectation."""
     if any(row.outcome.interrupted for row in rows):
         return INTERRUPTED
-    verdicts = {row.outcome.verdict for row in rows if row.deviations}
-    if verdicts == {"inconclusive"}:
-        return INCONCLUSIVE
-    return VIOLATED if verdicts else HOLDS
+    return exit_status(conclusion, screen, require_checked=arguments.require_checked)
 
 
 # -------------------------------------------------------------------------------------- what to run
@@ -108,14 +99,19 @@ def play(arguments: argparse.Namespace, screen: Screen, *, with_causes: bool = F
     hook_files = getattr(arguments, "hooks", ())
     loaded = {hook.__name__ for file in hook_files for hook in load_hooks(file)}
     used = {name for prepared, _ in runs for name in prepared.profile.hooks}
-    for name in sorted(loaded - used):
-        screen.warn(f"{name} does not run, because no expected defect lists it")
+    unused = [
+        f"{name} does not run, because no expected defect lists it; list it under `hooks`"
+        for name in sorted(loaded - used)
+    ]
+    # One file may hold the hooks of several scenarios, so only one of its classes must run.
+    of_hooks = Conclusion(doubts=unused) if used else Conclusion(idle=unused)
 
     rows: list[Row] = []
     with screen.progress("reproducing") as advance:
         for number, (prepared, run) in enumerate(runs):
             advance(number, len(runs))
             row = _play_one(prepared, run, arguments)
+            row = row._replace(conclusion=of_all([row.conclusion, of_hooks]))
             if with_causes:
                 row = _with_causes(row, prepared, arguments.seed)
             rows.append(row)
@@ -151,13 +147,11 @@ def _play_one(prepared: Prepared, run: Run, arguments: argparse.Namespace) -> Ro
         outcome = run()
     else:
         stem = re.sub(r"[^\w.+=-]+", "-", f"{scenario.name}-{prepared.profile.name}")
-        with open_to_write(Path(folder, f"{stem}.jsonl")) as run.trace:
+        with create_text(Path(folder, f"{stem}.jsonl")) as run.trace:
             outcome = run()
     race = scenario.race or scenario.name
-    untested = untested_in_run(prepared, outcome, "real" if arguments.real else "run")
-    untested += prepared.hook_warnings(outcome.uncalled)
-    untested += unlisted_messages(outcome, prepared.expectation)
-    return Row(race, prepared.expectation, outcome, simulated, scenario.title, untested)
+    conclusion = compare_run(prepared, outcome, "real" if arguments.real else "run")
+    return Row(race, prepared.expectation, outcome, conclusion, simulated, scenario.title)
 
 
 def _with_causes(row: Row, prepared: Prepared, seed: int) -> Row:
@@ -207,8 +201,11 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
     for row in rows:
         if not row.outcome.holds:
             _show_broken_run(row, verbose, screen)
-    if holding := [row.expectation.profile.name for row in rows if row.outcome.holds]:
+    unbroken = [row for row in rows if row.outcome.holds]
+    if holding := [row.expectation.profile.name for row in unbroken if not row.conclusion.missing]:
         screen.wrap(f"holds under {', '.join(holding)}", 2, 4, "green")
+    if unchecked := [row.expectation.profile.name for row in unbroken if row.conclusion.missing]:
+        screen.wrap(f"no verdict under {', '.join(unchecked)}", 2, 4, "bold")
     for row in rows:
         if row.simulated is not None:
             simulated = (
@@ -226,7 +223,8 @@ def _show_broken_run(row: Row, verbose: bool, screen: Screen) -> None:
         show_violations(outcome.violations, outcome.counts, screen, 4)
     else:
         # An unlisted violation may be a second bug, so it is not just counted.
-        names = list(dict.fromkeys([*headline(row), *row.unlisted]))
+        unlisted = [name for name in outcome.violations if name not in row.expectation.violates]
+        names = list(dict.fromkeys([*headline(row), *unlisted]))
         for name in names:
             show_reason(name, outcome, screen, pulls=profile["transfer"] == "pull", indent=4)
         if more := len(outcome.violations) - len(names):
@@ -257,6 +255,8 @@ def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
         screen.say("interrupted: the last run is incomplete, and the remaining ones were skipped")
     elif surprises:
         screen.say(f"{len(surprises)} of {plural(len(rows), 'run')} not as expected", "bold red")
+    elif open_runs := sum(not row.conclusion for row in rows):
+        screen.say(f"{open_runs} of {plural(len(rows), 'run')} without a verdict", "bold")
     elif inexact:
         total = f"all {plural(len(rows), 'run')} as expected"
         screen.say(f"{total}, but {len(inexact)} with unlisted violations", "yellow")
@@ -291,12 +291,14 @@ def _as_expected(row: Row) -> str:
 def as_row(row: Row) -> dict[str, Any]:
     """One row as a JSON object."""
     simulated = {} if row.simulated is None else {"simulated": row.simulated}
+    is_open = row.conclusion.status() is Status.INCONCLUSIVE and not row.outcome.violations
     causes = {"causes": [cause.as_json() for cause in row.causes]} if row.causes else {}
     return {
         "race": row.race,
         "label": row.expectation.label or row.expectation.profile.name,
         **simulated,
         **as_object(row.outcome, row.expectation),
+        **(row.conclusion.as_json() if is_open else {}),
         **causes,
     }
 

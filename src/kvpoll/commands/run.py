@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -23,20 +24,16 @@ from kvpoll.commands.options import (
     check_dependent_options,
     counted,
     lasting,
-    open_to_write,
 )
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import (
-    HOLDS,
-    INCONCLUSIVE,
     INTERRUPTED,
-    VIOLATED,
     Screen,
     plural,
 )
+from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import (
     most_frequent_first,
-    report_untested,
     show_answers,
     show_checked,
     show_reason,
@@ -47,7 +44,6 @@ from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepar
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
-from kvpoll.sim.outcomes.doubts import untested_in_run
 from kvpoll.sim.outcomes.results import (
     by_count,
     by_time,
@@ -56,14 +52,15 @@ from kvpoll.sim.outcomes.results import (
     unlisted,
     unlisted_messages,
 )
+from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.spec.conclusion import Conclusion
+from kvpoll.spec.file_access import create_text
 from kvpoll.spec.source import BadInput
 
 LISTED: Final = 3
 """The most faults, and the most violations, that are described without --verbose."""
-
-STATUSES: Final = {"holds": HOLDS, "breaks": VIOLATED, "inconclusive": INCONCLUSIVE}
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -185,16 +182,16 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         return engine.act(prepared, arguments, screen)
     record = None if arguments.record is None else Path(arguments.record)
     outcome = play(run_of(prepared, arguments), record, screen)
+    conclusion = conclude_run(prepared, outcome, "real" if arguments.real else "run")
     if arguments.json:
         # This name loads the explorer, which takes longer than a short run.
-        screen.json(sim.RunResult(prepared, outcome).as_json())
+        screen.json(sim.RunResult(prepared, outcome, conclusion).as_json())
     else:
-        show(prepared, outcome, record, screen, verbose=arguments.verbose)
-    untested = untested_in_run(prepared, outcome, "real" if arguments.real else "run")
-    untested += prepared.hook_warnings(outcome.uncalled)
-    untested += unlisted_messages(outcome, prepared.expectation)
-    untested_status = report_untested(untested, screen, is_error=arguments.require_checked)
-    return max(status(outcome), untested_status)
+        show(prepared, outcome, conclusion, record, screen, verbose=arguments.verbose)
+    if outcome.interrupted:
+        return INTERRUPTED
+    conclusion = replace(conclusion, tolerated=unlisted_messages(outcome, prepared.expectation))
+    return exit_status(conclusion, screen, require_checked=arguments.require_checked)
 
 
 def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Run:
@@ -210,22 +207,22 @@ def play(run: Run, record: Path | None, screen: Screen) -> Outcome:
     """Run one seed, with progress on a terminal. Its trace is readable even after Ctrl-C."""
     with contextlib.ExitStack() as stack:
         if record is not None:
-            run.trace = stack.enter_context(open_to_write(record))
+            run.trace = stack.enter_context(create_text(record))
         label = f"{run.scenario.name}, seed {run.seed}"
         run.progress = stack.enter_context(screen.progress(label, " simulated s"))
         return run()
-
-
-def status(outcome: Outcome) -> int:
-    """Exit status of one run."""
-    return INTERRUPTED if outcome.interrupted else STATUSES[outcome.verdict]
 
 
 # ------------------------------------------------------------------------------------- what to show
 
 
 def show(
-    prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen, verbose: bool = True
+    prepared: Prepared,
+    outcome: Outcome,
+    conclusion: Conclusion,
+    record: Path | None,
+    screen: Screen,
+    verbose: bool = True,
 ) -> None:
     """Print the report of one run, ending with the command that repeats it.
 
@@ -240,7 +237,7 @@ def show(
     if prepared.plan.fault_mode == SWARM:
         screen.prose(draw_swarm(outcome.seed, scenario).line)
     screen.say()
-    _show_verdict(outcome, prepared, screen, verbose=verbose)
+    _show_verdict(outcome, conclusion, prepared, screen, verbose=verbose)
     screen.say()
     if verbose:
         _show_faults(outcome, screen)
@@ -405,15 +402,21 @@ def _show_reasons(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
         screen.wrap(f"- also broke: {with_names(', '.join(rest))}; see --verbose", 0, 2)
 
 
-def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
+def _show_verdict(
+    outcome: Outcome, conclusion: Conclusion, prepared: Prepared, screen: Screen, *, verbose: bool
+) -> None:
     expectation = prepared.expectation
     if outcome.interrupted:
         screen.say(
             f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial",
             "bold",
         )
-    if outcome.holds:
+    if conclusion:
         screen.say("holds: no invariant broke", "green")
+    elif outcome.holds:
+        screen.say(
+            "no verdict: nothing broke, but the run has not checked all it was asked to", "bold"
+        )
     elif outcome.violations:
         screen.say(f"breaks: {plural(len(outcome.violations), 'invariant')}", "red")
         if verbose:
@@ -435,5 +438,5 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbo
         elif names := unlisted(outcome, expectation):
             also = with_names(", ".join(names))
             screen.prose(f"as {outcome.scenario} expects, but it does not list {also}")
-        else:
+        elif conclusion or outcome.violations:
             screen.prose(f"exactly as {outcome.scenario} expects")

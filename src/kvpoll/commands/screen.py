@@ -17,18 +17,18 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from kvpoll.moved import forward
+from kvpoll.spec.conclusion import Status
 
 if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-HOLDS: Final = 0
-VIOLATED: Final = 1
+HOLDS: Final[int] = Status.HOLDS
+VIOLATED: Final[int] = Status.BREAKS
+INCONCLUSIVE: Final[int] = Status.INCONCLUSIVE
 BAD_INPUT: Final = 2
 DEFECT: Final = 3
 """The exit statuses. DEFECT is an internal error of kvpoll."""
-INCONCLUSIVE: Final = 4
-"""The exit status of a real run that missed only time bounds, on a machine that fell behind."""
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C (128 + SIGINT).
 

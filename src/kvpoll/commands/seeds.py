@@ -6,10 +6,12 @@ import argparse
 import os
 from collections.abc import Generator
 from contextlib import closing
+from dataclasses import replace
 
 from kvpoll.commands.plan import doubts
-from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.verdict import report_untested, show_checked
+from kvpoll.commands.screen import DEFECT, INTERRUPTED, Screen, plural, seconds
+from kvpoll.commands.status import exit_status
+from kvpoll.commands.verdict import show_checked
 from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
@@ -17,8 +19,9 @@ from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.ray_campaign import played_on_ray
 from kvpoll.sim.campaigns.seed_file import open_store
 from kvpoll.sim.campaigns.swarm import draw_swarm
-from kvpoll.sim.outcomes.doubts import unfired_in_seeds, untested_in_seeds
+from kvpoll.sim.outcomes.run_checks import conclude_seeds, unfired_in_seeds
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.evidence.rendering import from_json
 from kvpoll.spec.invariants.coverage import total_of
 
@@ -54,14 +57,16 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
         interrupted = True
 
     done = [records[seed] for seed in wanted if seed in records]
-    untested = untested_in_seeds(prepared, done)
-    if done:
-        uncalled = [set(record.get("uncalled_hooks", ())) for record in done]
-        uncalled_in_every_seed = set.intersection(*uncalled)
-        untested += prepared.hook_warnings(uncalled_in_every_seed)
-    status = _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
-    is_error = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
-    return max(status, report_untested(untested, screen, is_error=is_error))
+    conclusion = conclude_seeds(prepared, [run for run in done if run["verdict"] != CRASHED])
+    if len(done) < len(wanted) or any(run["verdict"] == CRASHED for run in done):
+        conclusion = replace(conclusion, undecided=["not every seed has ended; run them again"])
+    _report(prepared.plan, arguments, done, earlier, conclusion, screen, interrupted=interrupted)
+    if interrupted:
+        return INTERRUPTED
+    if any(record["verdict"] == CRASHED for record in done):
+        return DEFECT
+    is_strict = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
+    return exit_status(conclusion, screen, require_checked=is_strict)
 
 
 def _play(
@@ -87,22 +92,17 @@ def _show_store(store: str, earlier: list[Record], stored_seeds: int, screen: Sc
         screen.say(f"{plural(stored_seeds, 'seed')} already in {store}")
 
 
-def status_of(totals: Record) -> int:
-    """Return the exit status for the summary of a campaign that has run to its end."""
-    if totals["crashed"]:
-        return DEFECT
-    return VIOLATED if totals["broken"] else HOLDS
-
-
-def _conclude(
+def _report(
     plan: Plan,
     arguments: argparse.Namespace,
     done: list[Record],
     earlier: list[Record],
-    interrupted: bool,
+    conclusion: Conclusion,
     screen: Screen,
-) -> int:
-    """Print the summary, and return the exit status.
+    *,
+    interrupted: bool,
+) -> None:
+    """Print the summary.
 
     The last line repeats or continues the campaign, or repeats its first failing seed.
 
@@ -110,14 +110,15 @@ def _conclude(
     * earlier: a summary of each other campaign in the store.
     """
     totals = summary(done)
-    status = INTERRUPTED if interrupted else status_of(totals)
+    failing = [record["repeat"] for record in done if record["verdict"] != "holds"]
     store = [] if arguments.store is None else ["--store", arguments.store]
     backend = ["--backend", "ray"] if arguments.backend == "ray" else []
     command = plan.line(arguments.seed, "--seeds", str(arguments.seeds), *store, *backend)
-    if status in (VIOLATED, DEFECT):
-        command = next(record["repeat"] for record in done if record["verdict"] != "holds")
+    if failing and not interrupted:
+        command = failing[0]
     if arguments.json:
         totals |= {
+            **conclusion.as_json(),
             "wanted": arguments.seeds,
             "interrupted": interrupted,
             "unfired": unfired_in_seeds(done),
@@ -127,8 +128,8 @@ def _conclude(
         if earlier:
             totals["earlier"] = earlier
         screen.json(totals)
-        return status
-    show_summary(totals, screen, verbose=arguments.verbose)
+        return
+    show_summary(totals, screen, verbose=arguments.verbose, has_verdict=not conclusion.missing)
     if interrupted:
         then = "to resume" if store else "to start again (add --store FILE to be able to resume)"
         screen.say(
@@ -136,10 +137,7 @@ def _conclude(
         )
         screen.say(command)
     else:
-        screen.command(
-            command, "to repeat" if status == HOLDS else "to repeat the first failing seed"
-        )
-    return status
+        screen.command(command, "to repeat the first failing seed" if failing else "to repeat")
 
 
 # ------------------------------------------------------------------------------------- what to show
@@ -183,7 +181,9 @@ def _with_symptom(row: Record) -> Record:
     }
 
 
-def show_summary(totals: Record, screen: Screen, verbose: bool = True) -> None:
+def show_summary(
+    totals: Record, screen: Screen, verbose: bool = True, has_verdict: bool = True
+) -> None:
     """Print the tables of a campaign's summary."""
     if verbose:
         _show_rows(totals["by_fault"], screen)
@@ -193,6 +193,9 @@ def show_summary(totals: Record, screen: Screen, verbose: bool = True) -> None:
     show_checked(
         total_of([totals]), f"in {plural(totals['seeds'], 'seed')}", screen, verbose=verbose
     )
+    if not has_verdict and totals["hold"] == totals["seeds"]:
+        screen.say("no verdict: nothing broke, but not all that was asked for was checked", "bold")
+        return
     verdict = f"every invariant holds in {totals['hold']:,} of {plural(totals['seeds'], 'seed')}"
     screen.say(verdict, "green" if totals["hold"] == totals["seeds"] else "red")
 

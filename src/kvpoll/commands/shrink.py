@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll import sim
-from kvpoll.commands.options import add_verbose, lasting, open_to_write
+from kvpoll.commands.options import add_verbose, lasting
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.replay import parse_line, parse_recorded
 from kvpoll.commands.run import add_arguments
@@ -20,6 +20,7 @@ from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.symptoms import symptom
+from kvpoll.spec.file_access import create_text, reading, require_no_input
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 
@@ -56,7 +57,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     given = _run_options(arguments)
     prepared = prepare(plan_of(given))
     screen.warn(*doubts(prepared))
-    _check_output(arguments.out, prepared)
+    _check_output(arguments.out)
     result = _shrink(prepared, given.seed, arguments, screen)
     invariant = result.judge.violation.invariant
     default_name = f"shrunk-{prepared.scenario.name}-seed{given.seed}-{invariant}.toml"
@@ -73,14 +74,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     return INTERRUPTED if result.shrunk.ended == BY_CTRL_C else HOLDS
 
 
-def _check_output(out: str | None, prepared: Prepared) -> None:
+def _check_output(out: str | None) -> None:
     """Raise BadInput now if the result could not be written after the work."""
     path = Path(out or "shrunk.toml")
-    is_input = bool(out) and path.resolve() == Path(prepared.scenario.source.name).resolve()
-    if path.suffix.lower() != ".toml" or is_input:
-        raise BadInput(f"--out {path}: must end in .toml and differ from the input file")
+    if path.suffix.lower() != ".toml":
+        raise BadInput(f"--out {path}: must end in .toml")
+    if out:
+        require_no_input(path)
     if not path.exists():
-        open_to_write(path).close()
+        create_text(path).close()
         path.unlink()
 
 
@@ -166,7 +168,7 @@ def _run_options(arguments: argparse.Namespace) -> argparse.Namespace:
 def _is_trace(path: Path) -> bool:
     """Whether a file is a trace, which begins with a JSON object as no TOML file does."""
     try:
-        with path.open("rb") as file:
+        with reading(path) as file:
             return file.read(1) == b"{"
     except OSError:
         return False

@@ -15,15 +15,16 @@ from kvpoll.commands.options import (
     add_verbose,
     counted,
 )
-from kvpoll.commands.screen import INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import report_untested, show_checked, show_view_command
+from kvpoll.commands.screen import INTERRUPTED, Screen, plural
+from kvpoll.commands.status import exit_status
+from kvpoll.commands.verdict import show_checked, show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.judge.watched.files import has_recordings, trace_paths
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.invariants.coverage import coverage_json, unchecked
+from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
@@ -107,15 +108,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(as_object(trace, verdict, repeat))
     else:
         show(trace, verdict, screen, verbose=arguments.verbose, pulls=profile["transfer"] == "pull")
-        if not verdict.holds:
+        if verdict.conclusion.is_broken:
             show_view_command(command, screen)
         screen.command(repeat)
     if verdict.interrupted:
         return INTERRUPTED
-    if not verdict.holds:
-        return VIOLATED
-    untested = _untested(trace.name, verdict, arguments.only or [])
-    return report_untested(untested, screen, is_error=arguments.require_checked)
+    return exit_status(verdict.conclusion, screen, require_checked=arguments.require_checked)
 
 
 def _open(arguments: argparse.Namespace) -> Trace | Traces:
@@ -164,19 +162,6 @@ def _scope_flags(arguments: argparse.Namespace) -> list[str]:
     if arguments.news_only:
         flags.append("--news-only")
     return flags
-
-
-def _untested(name: str, verdict: Verdict, selected: list[str]) -> list[str]:
-    """Return a sentence if the trace has no request, or for each idle invariant of --invariant."""
-    of_requests = [counts for counts in verdict.coverage.values() if counts.unit == "requests"]
-    if not selected and not verdict.steps and not any(counts.checked for counts in of_requests):
-        return [f"{name} has no request to check; record a trace while requests are served"]
-    reasons = unchecked(verdict.coverage)
-    return [
-        f"{invariant} checked nothing: {reasons.get(invariant, 'it needs a trace of all nodes')}"
-        for invariant in selected
-        if invariant in reasons or invariant not in verdict.coverage
-    ]
 
 
 def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Namespace) -> Profile:
@@ -229,8 +214,12 @@ def show(
         f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
     )
     extent = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
-    screen.say(f"{explanation}; {broke} ({extent})", "green" if verdict.holds else "red")
-    if verdict.holds or verbose:
+    is_broken = verdict.conclusion.is_broken
+    summary = f"{explanation}; {broke} ({extent})"
+    if not verdict.holds and not is_broken:
+        summary = f"no verdict: {summary}"
+    screen.say(summary, "green" if verdict.holds else "red")
+    if not is_broken or verbose:
         show_checked(verdict.coverage, "on this trace", screen, verbose=verbose)
 
 
@@ -248,7 +237,7 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
         "format": trace.format,
         "trace": trace.name,
         "profile": verdict.profile,
-        "verdict": "holds" if verdict.holds else "breaks",
+        **verdict.conclusion.as_json(),
         "interrupted": verdict.interrupted,
         "lines": verdict.lines,
         "steps": verdict.steps,

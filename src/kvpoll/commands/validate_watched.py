@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvpoll.commands.screen import HOLDS, INCONCLUSIVE, VIOLATED, Screen, plural
+from kvpoll.commands.screen import Screen, plural
+from kvpoll.commands.status import exit_status
 from kvpoll.judge.watched import Finding, Recordings, Report, has_recordings
 from kvpoll.judge.watched.findings import New
 from kvpoll.runtime.system.log_escaping import escaped
@@ -45,7 +46,6 @@ OUTCOMES: Final = {
     "possible": "cannot be ruled out",
     "none": "broke a rule",
 }
-STATUSES: Final = {"holds": HOLDS, "breaks": VIOLATED, "inconclusive": INCONCLUSIVE}
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -65,10 +65,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if report.findings:
             screen.command(shlex.join(["kvpoll", "view", *inputs]), "to see the first incident")
         screen.command(repeat)
-    if arguments.require_checked and report.verdict == "holds" and report.incomplete:
-        screen.error(*(f"--require-checked: not checked: {text}" for text in report.incomplete))
-        return VIOLATED
-    return STATUSES[report.verdict]
+    return exit_status(report.conclusion, screen, require_checked=arguments.require_checked)
 
 
 def _check_arguments(arguments: argparse.Namespace) -> None:

@@ -34,6 +34,7 @@ from kvpoll.commands.screen import (
 )
 from kvpoll.spec.blame import blame_of
 from kvpoll.spec.extras import how_to_install
+from kvpoll.spec.file_access import protecting_inputs
 from kvpoll.spec.source import BadInput, nearest
 
 VERBS: Final = {
@@ -116,7 +117,7 @@ EXIT_STATUSES: Final = {
     VIOLATED: "a check failed",
     BAD_INPUT: "invalid input",
     DEFECT: "internal error",
-    INCONCLUSIVE: "inconclusive",
+    INCONCLUSIVE: "no verdict",
     INTERRUPTED: "interrupted",
 }
 
@@ -202,7 +203,8 @@ def _act(words: list[str]) -> int:
         raise BadInput(overridden[0])
     screen = Screen()
     screen.warn(*overridden)
-    return int(arguments.act(arguments, screen))
+    with protecting_inputs():
+        return int(arguments.act(arguments, screen))
 
 
 def _main_parser() -> Parser:

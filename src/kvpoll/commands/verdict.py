@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, plural, seconds
+from kvpoll.commands.screen import Screen, plural, seconds
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.causes import Cause
 from kvpoll.sim.outcomes.cause_text import describe
@@ -80,15 +80,6 @@ def show_checked(
     if verbose:
         show_coverage(coverage, screen)
         warn_of_unchecked(coverage, screen)
-
-
-def report_untested(messages: Sequence[str], screen: Screen, *, is_error: bool) -> int:
-    """Print what a command has left untested, and return the exit status for that."""
-    if messages and is_error:
-        screen.error(*(f"--require-checked: {text}" for text in messages))
-        return VIOLATED
-    screen.warn(*messages)
-    return HOLDS
 
 
 def show_coverage(coverage: Mapping[str, Coverage], screen: Screen) -> None:

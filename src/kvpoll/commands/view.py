@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.commands import view_input
-from kvpoll.commands.options import Parser, open_to_write, repeated
+from kvpoll.commands.options import Parser, repeated
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, Screen
 from kvpoll.commands.verdict import show_causes
@@ -18,6 +18,7 @@ from kvpoll.reports.viewer import Shown, html
 from kvpoll.sim.campaigns.causes import source_of
 from kvpoll.sim.campaigns.plan import SWARM
 from kvpoll.spec.extras import how_to_install
+from kvpoll.spec.file_access import create_text, encoded_for, require_no_input
 from kvpoll.spec.source import BadInput, nearest
 
 FIGURES: Final = (".png", ".svg", ".pdf")
@@ -86,6 +87,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         subject = view_input.recorded(traces, arguments, screen)
     else:
         subject = view_input.simulated(arguments, screen)
+    # Only now are all inputs known. Neither file is written if one would replace any of them.
+    for target in filter(None, (arguments.out, arguments.perfetto)):
+        require_no_input(Path(target))
     request = _request(subject, arguments.request)
     line = _repeat_command(arguments)
     by_order = arguments.spacing == "order"
@@ -104,7 +108,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                     request=request,
                     by_order=by_order,
                 )
-                with open_to_write(out) as file:
+                with create_text(out) as file:
                     file.write(page)
         written.append(out)
     if arguments.perfetto:
@@ -162,7 +166,7 @@ def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> N
         pair = next((pair for pair, name in shown.timeline.names.items() if name == request), None)
         subtitle = " ".join([f"Shows {request}." if pair else "", *_cause(shown), *shown.notices])
         panels.append(Panel(shown.name, subtitle, list(shown.timeline.events), pair))
-    open_to_write(out).close()
+    create_text(out).close()
     draw(panels, out, subject.title, by_order=by_order)
 
 
@@ -179,8 +183,8 @@ def _export(subject: Subject, out: Path) -> Path:
     from kvpoll.reports.drawing.perfetto import export
 
     data = export({shown.name: shown.timeline for shown in subject.runs})
-    open_to_write(out).close()
-    out.write_bytes(data)
+    create_text(out).close()
+    out.write_bytes(encoded_for(out, data))
     return out
 
 

@@ -26,8 +26,8 @@ from kvpoll.sim.campaigns.plan import (
     prepare_with_listed_hooks,
     recorded_profile,
 )
-from kvpoll.sim.outcomes.doubts import untested_in_run
 from kvpoll.sim.outcomes.results import by_first_violation, by_importance, unlisted_messages
+from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.simulator.ordered import Missing
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
@@ -134,8 +134,8 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
         else:
             if outcome.interrupted:
                 raise KeyboardInterrupt
-            screen.warn(*prepared.hook_warnings(outcome.uncalled))
-            screen.warn(*untested_in_run(prepared, outcome))
+            conclusion = conclude_run(prepared, outcome)
+            screen.warn(*conclusion.missing, *conclusion.doubts)
             screen.warn(*unlisted_messages(outcome, prepared.expectation))
     shown = _shown(prepared.profile.name, excerpt, notices, prepared.protocol, prepared.profile)
     if outcome is None:

@@ -21,6 +21,7 @@ from kvpoll.fuzzing.findings.finding import Finding as Finding
 from kvpoll.fuzzing.findings.finding import checked_in as checked_in
 from kvpoll.fuzzing.findings.finding import finding_of, read_case
 from kvpoll.fuzzing.findings.known import load_known
+from kvpoll.fuzzing.findings.replayed import Replayed as Replayed
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from kvpoll.fuzzing.libraries.fabric import Port as Port
@@ -162,8 +163,8 @@ def _follow(
 
 def replay(
     backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None
-) -> Finding:
-    """Run one case once. The result has no violations if all invariants hold.
+) -> Replayed:
+    """Run one case once. The result is true if its faults fired, and all invariants held.
 
     * backend, log: as for ``fuzz``.
     * case: a ``Case``, or the path of a saved finding. One that was found without schedulers runs
@@ -182,23 +183,24 @@ def replay_all(
     *,
     real_time: bool = False,
     log: Path | None = None,
-) -> Iterator[Finding]:
+) -> Iterator[Replayed]:
     """``replay`` for several cases, with one import of the backend."""
     read = [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
+    checked = [[] if isinstance(each, Case) else checked_in(Path(each)) for each in cases]
     driver = _driver_for(backend, cases)
     read = [
         _configure(case, source, driver.given) for case, source in zip(read, cases, strict=True)
     ]
 
-    def run() -> Iterator[Finding]:
+    def run() -> Iterator[Replayed]:
         prepare(driver, real_time)
         runner = Runner(driver, real_time, cases=len(read))
-        for case in read:
+        for case, checked_before in zip(read, checked, strict=True):
             try:
                 played = runner.play(case)
             except BadInput as error:
                 raise Explainer(driver, runner.refusal).explain(case, Refusal.of(error)) from None
-            yield finding_of(driver, case, played)
+            yield Replayed(**vars(finding_of(driver, case, played)), checked_before=checked_before)
 
     return isolated(run, log)
 

@@ -56,6 +56,11 @@ class Result:
 
     @property
     def problems(self) -> list[str]:
+        """One sentence for each thing that went wrong, or never happened."""
+        return [*self.failures, *(f"fault {fault} never did anything" for fault in self.unfired)]
+
+    @property
+    def failures(self) -> list[str]:
         """One sentence for each thing that went wrong."""
         problems = []
         for answer in self.answers:
@@ -68,5 +73,4 @@ class Result:
             if held[-1]:
                 problems.append(f"{name} still holds {held[-1]:,} tokens")
         problems += [f"{name} ended by itself" for name in self.ended]
-        problems += [f"fault {fault} never did anything" for fault in self.unfired]
         return problems + self.broken

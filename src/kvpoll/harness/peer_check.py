@@ -170,7 +170,7 @@ class PeerCheck:
         if any(rank.wire_version is None for rank in self._ranks):
             raise Skipped(
                 "prefill or its bootstrap server is too old to state it; "
-                f"this is version {wire.VERSION}"
+                f"this is version {wire.VERSION}, so upgrade them"
             )
         return f"{wire.VERSION} on both sides"
 
@@ -241,7 +241,7 @@ class PeerCheck:
     def _receive_pattern(self) -> str:
         name = self._transport
         if name is None:
-            raise Skipped("prefill has not named its transport")
+            raise Skipped("prefill has not named its transport; upgrade it")
         if name not in transports.installed_names():
             raise Skipped(f"prefill uses the transport {name}; install its package here too")
         if not transports.properties_of(name).moves_host_memory:

@@ -19,6 +19,7 @@ from typing import Any
 from kvpoll.judge.sglang import PROFILE
 from kvpoll.judge.sglang_trace import read_line
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import is_gzipped, note_input
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import VERSIONS, decoder
 
@@ -42,6 +43,7 @@ class Trace:
         self.size = 0
         self.format = "kvpoll"
         self._file: Any = sys.stdin.buffer
+        note_input("/dev/stdin" if path == "-" else path)
         if path != "-":
             try:
                 self._file = Path(path).open("rb")  # noqa: SIM115
@@ -51,7 +53,7 @@ class Trace:
             except OSError as error:
                 problem = f"{path}: cannot be read: {error.strerror}"
                 raise BadInput(f"{problem}; give a trace, or - for standard input") from None
-        source = gzip.GzipFile(fileobj=self._file) if path.endswith(".gz") else self._file
+        source = gzip.GzipFile(fileobj=self._file) if is_gzipped(Path(path)) else self._file
         self._lines = self._read_lines(source)
         self.header = self._read_header()
 

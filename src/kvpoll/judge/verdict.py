@@ -11,7 +11,9 @@ from kvpoll.judge.merged import Traces
 from kvpoll.judge.rooms import Finding, StepChecker
 from kvpoll.judge.sglang import SglangChecker
 from kvpoll.judge.trace import Trace
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Coverage, Watch
+from kvpoll.spec.invariants.coverage import unchecked
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Pair, Stream, Violated
@@ -63,6 +65,9 @@ class Verdict:
     * notes: caveats, such as what could not be checked.
     * interrupted: Ctrl-C ended the validation early.
     * coverage: invariant id -> how many requests it checked and exempted.
+    * selected: the invariants that were asked for by name.
+
+    It is true only if it ``holds``.
     """
 
     profile: str
@@ -78,11 +83,36 @@ class Verdict:
     interrupted: bool = False
     coverage: dict[str, Coverage] = field(default_factory=dict)
     names: dict[Pair, str] = field(default_factory=dict)
+    selected: tuple[str, ...] = ()
+
+    @property
+    def conclusion(self) -> Conclusion:
+        """The verdict on the whole, and what is missing for one."""
+        if self.first is not None or self.broken:
+            return Conclusion(is_broken=True)
+        if self.interrupted:
+            return Conclusion(undecided=["the validation was interrupted; let it end"])
+        return Conclusion(idle=list(self._idle()))
+
+    def _idle(self) -> Iterator[str]:
+        """Say if the trace has no request, or name each selected invariant that checked nothing."""
+        of_requests = [counts for counts in self.coverage.values() if counts.unit == "requests"]
+        if not self.steps and not any(counts.checked for counts in of_requests):
+            yield "the trace has no request to check; record one while requests are served"
+        reasons = unchecked(self.coverage)
+        for name in self.selected:
+            if name in reasons:
+                yield f"{name} checked nothing: {reasons[name]}; record a trace that has some"
+            elif name not in self.coverage:
+                yield f"{name} checked nothing; it needs a trace of all nodes"
 
     @property
     def holds(self) -> bool:
-        """Whether the profile explains every event and no invariant was violated."""
-        return self.first is None and not self.broken
+        """Whether the trace has requests, the profile explains it, and no invariant broke."""
+        return bool(self.conclusion)
+
+    def __bool__(self) -> bool:
+        return self.holds
 
 
 def _checks_for(
@@ -123,7 +153,7 @@ def judge(
     * only: the ids of the invariants to check; None checks all.
     * findings_max: stop after this many unexplained events and violated invariants together.
     """
-    verdict = Verdict(profile.name)
+    verdict = Verdict(profile.name, selected=tuple(only or ()))
     stream = Stream()
     if collect is not None:
         stream.subscribe_all(collect)

@@ -32,8 +32,8 @@ def prove(
     * adapter: use the settings of "vllm" or "sglang" (``--adapter``).
     * defects: changes to the profile, by name or path (``--defect``).
 
-    Issues an UncheckedWarning for each of the result's ``warnings``. Raises BadInput for an unknown
-    name or an invalid file.
+    The result is true only if every property is proved, and every row of yours can fire. A row that
+    cannot is also an UncheckedWarning. Raises BadInput for an unknown name or an invalid file.
     """
     if isinstance(defects, str | os.PathLike):
         defects = [defects]
@@ -93,7 +93,7 @@ def prove_profile(
         obstacles=obstacles,
         assumptions=tuple(dict.fromkeys(assumptions)),
         repeat="",
-        warnings=(*unused, *_undecided(list(verdicts.values()))),
+        warnings=tuple(unused),
     )
 
 
@@ -107,13 +107,9 @@ def _without_premises(
         name = claim.role, dependent.name
         current = {**verdicts, **withdrawn}
         needed = current[role, premise.name]
-        is_accepted = current[name].verdict == "proved" or current[name].is_warning
-        if is_accepted and needed.verdict != "proved":
-            fails_if_undecided = dependent.fails_if_undecided and not needed.is_warning
+        if current[name].verdict == "proved" and needed.verdict != "proved":
             reason = f"it relies on {premise.name} of the {role}"
-            withdrawn[name] = not_proved(
-                claim, dependent._replace(fails_if_undecided=fails_if_undecided), reason
-            )
+            withdrawn[name] = not_proved(claim, dependent, reason)
     return withdrawn
 
 
@@ -121,16 +117,4 @@ def _withdrawn(found: PropertyResult) -> PropertyResult:
     """Take back a proof under a profile with obstacles. A counterexample stays valid."""
     if found.verdict == "violated":
         return found
-    return replace(found, verdict="not proved", is_warning=False)
-
-
-def _undecided(verdicts: Sequence[PropertyResult]) -> list[str]:
-    """Warn of what is undecided, unless the proof fails anyway."""
-    if any(found.verdict != "proved" and not found.is_warning for found in verdicts):
-        return []
-    return [
-        f"{found.name} of the {found.role} is not proved: {found.reason}; "
-        "check your change with `kvpoll explore`"
-        for found in verdicts
-        if found.is_warning
-    ]
+    return replace(found, verdict="not proved")

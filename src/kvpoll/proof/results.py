@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from kvpoll.proof.claims.claim import Assumption
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.protocol import SPEC
 from kvpoll.spec.rows import Row
 from kvpoll.spec.tables import Role
@@ -67,7 +68,6 @@ class PropertyResult:
     * cycle_from: for a hang or a leak, the index from which those facts repeat for ever. It is
       their number if the run is stuck, and None if the last fact violates the property.
     * remains: what is left in such a run.
-    * is_warning: it is "not proved", which for this property does not fail the proof.
     """
 
     role: str
@@ -79,7 +79,6 @@ class PropertyResult:
     counterexample: tuple[ReplayedFact, ...] = ()
     cycle_from: int | None = None
     remains: str = ""
-    is_warning: bool = False
 
     def explanation(self) -> Iterator[str]:
         """Yield the lines that explain a failure."""
@@ -122,7 +121,7 @@ class ProofResult:
     * obstacles: the parts of the profile that the proof cannot cover.
     * assumptions: what it assumes of the code around the tables, and what checks that.
     * repeat: the command that repeats it.
-    * warnings: your rows that never fire, and the properties that are undecided without failing it.
+    * warnings: your rows that never fire. The proof then says nothing about your change.
     """
 
     profile: str
@@ -134,15 +133,24 @@ class ProofResult:
 
     @property
     def failures(self) -> list[PropertyResult]:
-        """Return the properties that are violated or not proved, other than warnings."""
+        """Return the properties that are violated or not proved."""
         results = [result for table in self.tables for result in table.properties]
-        unproved = [result for result in results if result.verdict != "proved"]
-        return [result for result in unproved if not result.is_warning]
+        return [result for result in results if result.verdict != "proved"]
+
+    @property
+    def conclusion(self) -> Conclusion:
+        """Return the verdict on the whole, and what is missing for one."""
+        if any(failure.verdict == "violated" for failure in self.failures):
+            return Conclusion(is_broken=True, idle=self.warnings)
+        names = ", ".join(f"{failure.role} {failure.name}" for failure in self.failures)
+        reasons = self.obstacles or ([f"these are not proved: {names}"] if names else [])
+        remedy = "check your change with `kvpoll explore` or `kvpoll run`"
+        return Conclusion(undecided=[f"{text}; {remedy}" for text in reasons], idle=self.warnings)
 
     @property
     def is_proved(self) -> bool:
-        """Return whether nothing has failed. Everything is proved if ``warnings`` is empty too."""
-        return not self.obstacles and not self.failures
+        """Return whether every property is proved, and every row of yours can fire."""
+        return bool(self.conclusion)
 
     def __bool__(self) -> bool:
         """Keep ``assert prove()`` from passing whatever the result."""
@@ -151,12 +159,13 @@ class ProofResult:
     def as_json(self) -> dict[str, Any]:
         """Return the object that ``kvpoll prove --json`` prints."""
         assumptions = [assumption._asdict() for assumption in self.assumptions]
-        return {"proved": self.is_proved, **dataclasses.asdict(self), "assumptions": assumptions}
+        verdict = {"proved": self.is_proved, **self.conclusion.as_json()}
+        return {**verdict, **dataclasses.asdict(self), "assumptions": assumptions}
 
     def __repr__(self) -> str:
         lines = [f"{self.profile}: {'proved' if self.is_proved else 'not proved'}", *self.obstacles]
         for failure in self.failures:
             lines.append(f"{failure.verdict}: {failure.role} {failure.name}: {failure.sentence}")
             lines += [f"  {line}" for line in failure.explanation()]
-        lines += [f"warning: {text}" for text in self.warnings]
+        lines += [f"no verdict: {text}" for text in self.warnings]
         return "\n".join([*lines, f"to repeat: {self.repeat}"])

@@ -8,7 +8,7 @@ from kvpoll.proof import counterexamples
 from kvpoll.proof.claims.claim import Claim
 from kvpoll.proof.results import TableRow
 from kvpoll.proof.verdicts import ClaimResult, quoted
-from kvpoll.spec.protocol import Profile
+from kvpoll.spec.own_rows import own_rows
 from kvpoll.spec.rows import Row
 
 
@@ -33,7 +33,7 @@ def warnings_for(result: ClaimResult) -> Iterator[str]:
     if result.reached is None:
         return
     claim = result.claim
-    rows = [row for table in claim.tables() for row in _rows_of_user(claim.profile, table)]
+    rows = [row for table in claim.tables() for row in own_rows(claim.profile, table)]
     possible = [row for row in rows if row in result.reached]
     untaken = counterexamples.untaken(claim, possible) if possible else set()
     for row in rows:
@@ -46,20 +46,3 @@ def warnings_for(result: ClaimResult) -> Iterator[str]:
 def _warning(claim: Claim, row: Row, problem: str) -> str:
     [quote] = quoted(claim, [row])
     return f"your row {quote} {problem}; check its states and guards, and the rows above it"
-
-
-def _rows_of_user(profile: Profile, table: str) -> Iterator[Row]:
-    """Yield the rows that the user's defects add, but not those that only complete a table."""
-    role = profile.roles[table]
-    in_effect = {row for cell in role.cells.values() for row in cell}
-    for defect in profile.defects:
-        if defect.is_shipped or table not in defect.lines:
-            continue
-        new_states, new_leases = defect.more[table]
-        for _, line in defect.lines[table]:
-            # A file must say what a new state does with each fact, and every lease with a new one.
-            is_new = not set(line.states).isdisjoint([*new_states, *new_leases])
-            is_needed = is_new or line.states[0] in role.leases
-            only_completes = is_needed and line.row.end and not line.row.guards
-            if line.row.defect and line.row in in_effect and not only_completes:
-                yield line.row

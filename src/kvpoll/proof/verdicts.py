@@ -49,18 +49,14 @@ def prove_claim(claim: Claim) -> ClaimResult:
 
 
 def _without_induction(claim: Claim, reason: str) -> Iterator[PropertyResult]:
-    """Yield the verdicts on a claim whose induction has given up.
-
-    A search may still refute it, which matters if no property would fail the proof otherwise.
-    """
+    """Yield the verdicts on a claim whose induction has given up. A search may still refute it."""
     found: Mapping[Property, Counterexample] = {}
-    if not any(wanted.fails_if_undecided for wanted in claim.properties):
-        try:
-            found = counterexamples.find(claim, claim.properties)
-        except BadInput:
-            raise
-        except Exception as error:  # A guard or an update can raise anything.
-            reason = f"{reason}; a concrete step raises {error!r}"
+    try:
+        found = counterexamples.find(claim, claim.properties)
+    except BadInput:
+        raise
+    except Exception as error:  # A guard or an update can raise anything.
+        reason = f"{reason}; a concrete step raises {error!r}"
     for wanted in claim.properties:
         if wanted in found:
             yield _violated(claim, wanted, found[wanted])
@@ -79,7 +75,6 @@ def not_proved(
         verdict="not proved",
         reason=reason,
         rows=quoted(claim, rows),
-        is_warning=not wanted.fails_if_undecided,
     )
 
 
@@ -100,15 +95,12 @@ def _verdict(
     doubts: Mapping[Property, tuple[Row, ...]],
     found: Mapping[Property, Counterexample],
 ) -> PropertyResult:
-    for violated, counterexample in found.items():
-        if violated.name == wanted.name:
-            return _violated(claim, wanted, counterexample)
-    doubted = [part for part in doubts if part.name == wanted.name]
-    if not doubted:
+    if wanted in found:
+        return _violated(claim, wanted, found[wanted])
+    if wanted not in doubts:
         return PropertyResult(claim.role, wanted.name, wanted.sentence, "proved")
-    worst = max(doubted, key=lambda part: part.fails_if_undecided)
     reason = "the induction fails, but no counterexample was found"
-    return not_proved(claim, worst, reason, doubts[worst])
+    return not_proved(claim, wanted, reason, doubts[wanted])
 
 
 def _violated(claim: Claim, wanted: Property, found: Counterexample) -> PropertyResult:

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvpoll import sim
-from kvpoll.sim.outcomes.doubts import UncheckedWarning, is_hypothesis_searching, warnings_for
+from kvpoll.sim.outcomes.doubts import UncheckedWarning
+from kvpoll.sim.outcomes.examples import Samples, is_hypothesis_searching, reason_to_reject
 from kvpoll.sim.outcomes.findings import SAVED
 from kvpoll.sim.outcomes.symptoms import with_names
+from kvpoll.spec.conclusion import Status
 
 SHRINK_S: Final = 30.0
 STEPS_SHOWN: Final = 40
@@ -24,37 +27,62 @@ class InvariantViolated(AssertionError):
 
 
 def assert_holds(
-    result: sim.RunResult | sim.ExploreResult,
+    result: sim.RunResult | sim.ExploreResult | Iterable[sim.RunResult],
     *,
     shrink_s: float = SHRINK_S,
     require_checked: bool = False,
 ) -> None:
-    """Raise InvariantViolated unless every invariant held in a result of ``run`` or ``explore``.
+    """Fail unless a result of ``run`` or ``explore`` has checked what you asked for, and that held.
 
-    A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a
-    limit proves nothing, and raises AssertionError. An interrupted run raises KeyboardInterrupt.
+    Raises InvariantViolated if an invariant broke. A failing run is first shrunk for up to
+    ``shrink_s`` seconds. An interrupted run raises KeyboardInterrupt.
 
-    A fault that never fired, a run without requests, and an invariant of yours that was never
-    called each give an ``UncheckedWarning``, or an AssertionError with ``require_checked``.
+    Raises AssertionError if there is no verdict: the search is incomplete, there was no request, or
+    a fault, row, hook or invariant of yours never took effect. Given several runs, such as those of
+    many seeds, it is enough that this took effect in one. So it is in a Hypothesis test.
+
+    Anything else that is ``untested`` gives an ``UncheckedWarning``, or an AssertionError with
+    ``require_checked``.
     """
+    __tracebackhide__ = True
+    results = [result] if isinstance(result, sim.RunResult | sim.ExploreResult) else result
+    samples = Samples()
+    last = None
+    for last in results:
+        _require_no_violation(last, shrink_s)
+        samples.add(last.conclusion, last.faults_fired if isinstance(last, sim.RunResult) else ())
+    # A single result may be an example of Hypothesis, whose faults are counted with the others'.
+    conclusion = last.conclusion if last is not None and last is result else samples.conclusion
+    if conclusion.status(require_checked=require_checked) is not Status.HOLDS:
+        reasons = [*conclusion.missing, *(conclusion.doubts if require_checked else ())]
+        repeat = [] if last is None else ["to repeat it:", f"  {last.repeat}"]
+        raise AssertionError("\n".join([*(f"no verdict: {text}" for text in reasons), *repeat]))
+    if not is_hypothesis_searching():
+        for text in conclusion.doubts:
+            warnings.warn(text, UncheckedWarning, stacklevel=2)
+    elif reasons := list(reason_to_reject()):
+        _reject_example(reasons)
+
+
+def _require_no_violation(result: sim.RunResult | sim.ExploreResult, shrink_s: float) -> None:
     __tracebackhide__ = True
     if isinstance(result, sim.RunResult) and result.interrupted:
         raise KeyboardInterrupt
-    if not result.holds:
-        # Hypothesis tries many failing examples, and shrinking each would take far too long.
-        if is_hypothesis_searching():
-            raise InvariantViolated(str(result.violations[0]))
-        raise InvariantViolated(explain(result, shrink_s=shrink_s))
-    if isinstance(result, sim.ExploreResult) and not result.complete:
-        problem = f"the search stopped after {result.states:,} states without a verdict"
-        raise AssertionError(
-            f"{problem}; raise `states` or `memory_gib`, "
-            f"or explore a smaller scenario\n  {result.repeat}"
-        )
-    if result.untested and require_checked:
-        raise AssertionError("\n".join([*result.untested, "to repeat it:", f"  {result.repeat}"]))
-    for text in warnings_for(result.untested, result.coverage):
-        warnings.warn(text, UncheckedWarning, stacklevel=2)
+    if not result.violations:
+        return
+    # Hypothesis tries many failing examples, and shrinking each would take far too long.
+    if is_hypothesis_searching():
+        raise InvariantViolated(str(result.violations[0]))
+    raise InvariantViolated(explain(result, shrink_s=shrink_s))
+
+
+def _reject_example(reasons: Sequence[str]) -> None:
+    """Have Hypothesis try another example. pytest shows the output only if the test fails."""
+    import hypothesis
+
+    for text in reasons:
+        print(f"kvpoll rejects this example, because so far {text}", file=sys.stderr)
+    hypothesis.reject()
 
 
 def explain(

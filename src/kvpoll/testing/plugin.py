@@ -3,13 +3,15 @@
 Enable it with ``-p kvpoll.testing.plugin``.
 
 A file gives one test for each ``[[expect]]`` entry and seed. Without an entry, every invariant must
-hold.
+hold. A test fails without a verdict too. With several seeds, an effect in one of them suffices.
 """
 
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -17,10 +19,12 @@ import pytest
 
 from kvpoll import sim
 from kvpoll.sim.hooks import Hooks
+from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.inputs.own_invariants import load_invariants
 from kvpoll.sim.outcomes.doubts import UncheckedWarning
-from kvpoll.sim.outcomes.results import unlisted_messages
+from kvpoll.sim.outcomes.run_checks import compare_run
+from kvpoll.spec.conclusion import Conclusion, Status, of_samples
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -63,8 +67,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--kvpoll-require-checked",
         action="store_true",
         help=(
-            "fail a test if a fault never fires, no request arrives, your invariant is never "
-            "called, or an invariant breaks that [[expect]] does not list"
+            "also fail a test for a warning: a drawn fault misses, a setting is not applied, "
+            "or an invariant breaks that [[expect]] allows only by its wildcard"
         ),
     )
 
@@ -104,7 +108,7 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print the violations that passing scenarios do not list.
+    """Print the violations that passing scenarios allow only by "*".
 
     They are no Python warnings, which would fail a stored scenario under ``-W error``.
     """
@@ -137,50 +141,90 @@ class ScenarioFile(pytest.File):
             profiles = [load().with_defects(scenario.defects).profile(scenario.profile)]
         for profile in profiles:
             hooks = [hook for hook in self.config.stash[_HOOKS] if hook.__name__ in profile.hooks]
+            conclusions: dict[int, Conclusion] = {}
             for seed in seeds:
                 name = profile.name if len(seeds) == 1 else f"{profile.name}-seed{seed}"
                 yield ScenarioTest.from_parent(
-                    self, name=name, profile=profile.name, seed=seed, hooks=hooks
+                    self,
+                    name=name,
+                    profile=profile.name,
+                    seed=seed,
+                    hooks=hooks,
+                    conclusions=conclusions,
                 )
 
 
 class ScenarioTest(pytest.Item):
-    """One run of a scenario file, with a profile, a seed and the user's hooks."""
+    """One run of a scenario file, with a profile, a seed and the user's hooks.
+
+    conclusions: by seed, those that are known. The tests of one profile share them.
+    """
 
     def __init__(
-        self, *, profile: str, seed: int, hooks: Sequence[type[Hooks]] = (), **node: Any
+        self,
+        *,
+        profile: str,
+        seed: int,
+        hooks: Sequence[type[Hooks]],
+        conclusions: dict[int, Conclusion],
+        **node: Any,
     ) -> None:
         super().__init__(**node)
         self.profile = profile
         self.seed = seed
         self.hooks = hooks
+        self.conclusions = conclusions
         self.add_marker("kvpoll")
 
     def runtest(self) -> None:
-        """Simulate the scenario, and fail if the result differs from its ``[[expect]]`` entry."""
-        path = Path(os.path.relpath(self.path))
-        own = self.config.stash[_INVARIANTS]
-        try:
-            result = sim.run(
-                path, profile=self.profile, seed=self.seed, invariants=own, hooks=self.hooks
-            )
-        except (BadInput, UncheckedWarning) as error:
-            raise pytest.fail.Exception(str(error), pytrace=False) from None
-        if result.interrupted:
-            raise KeyboardInterrupt
+        """Simulate the scenario, and fail unless it has a verdict that matches ``[[expect]]``."""
+        result = self._run(self.seed)
         expectation = result.prepared.expectation
         for violation in result.violations:
             if expectation is None or not expectation.allows(violation.invariant):
                 pytest.fail(explain(result, violation.invariant), pytrace=False)
-        if result.deviations:
-            pytest.fail(
-                "\n".join([*result.deviations, "to repeat it:", f"  {result.repeat}"]),
-                pytrace=False,
-            )
-        for message in unlisted_messages(result.outcome, expectation):
-            if self.config.getoption("kvpoll_require_checked"):
-                pytest.fail(f"{message}\nto repeat it:\n  {result.repeat}", pytrace=False)
-            self.user_properties.append((_UNLISTED, message))
+
+        conclusion = self._with_other_seeds(self.conclusions[self.seed])
+        is_strict = self.config.getoption("kvpoll_require_checked")
+        if conclusion.status(require_checked=is_strict) is not Status.HOLDS:
+            reasons = result.deviations if conclusion.is_broken else []
+            reasons += [f"no verdict: {text}" for text in conclusion.missing]
+            reasons += conclusion.warnings if is_strict else []
+            pytest.fail("\n".join([*reasons, "to repeat it:", f"  {result.repeat}"]), pytrace=False)
+        for text in conclusion.doubts:
+            warnings.warn(text, UncheckedWarning, stacklevel=1)
+        self.user_properties += [(_UNLISTED, text) for text in conclusion.tolerated]
+
+    def _run(self, seed: int) -> sim.RunResult:
+        """Simulate one seed, and keep its conclusion."""
+        path = Path(os.path.relpath(self.path))
+        own = self.config.stash[_INVARIANTS]
+        try:
+            # What is worth a warning depends on the other seeds.
+            with warnings.catch_warnings(action="ignore", category=UncheckedWarning):
+                warnings.simplefilter("ignore", HookWarning)
+                result = sim.run(
+                    path, profile=self.profile, seed=seed, invariants=own, hooks=self.hooks
+                )
+        except BadInput as error:
+            raise pytest.fail.Exception(str(error), pytrace=False) from None
+        if result.interrupted:
+            raise KeyboardInterrupt
+        self.conclusions[seed] = compare_run(result.prepared, result.outcome)
+        return result
+
+    def _with_other_seeds(self, own: Conclusion) -> Conclusion:
+        """Leave out of a conclusion what has taken effect in another seed.
+
+        Those seeds run here if need be, since their tests may come later or in another process.
+        """
+        for seed in range(self.config.getoption("kvpoll_seeds")):
+            if not own.idle:
+                break
+            if seed not in self.conclusions:
+                self._run(seed)
+            own = replace(own, idle=of_samples([own, self.conclusions[seed]]).idle)
+        return own
 
     def reportinfo(self) -> tuple[Path, int, str]:
         """The file, line and title that pytest shows."""

@@ -31,8 +31,9 @@ from tools.bench.rows import COLUMNS, Row
 from tools.bench.scheduler.part import scheduler_cost
 from tools.bench.transfers.part import transfers
 
-from kvpoll.commands.options import counted, open_to_write
+from kvpoll.commands.options import counted
 from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.spec.file_access import create_text, note_input, require_no_input
 from kvpoll.spec.source import BadInput, nearest
 
 PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
@@ -97,6 +98,9 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Measure the chosen parts, print each one as it ends, and save the results if asked to."""
+    if arguments.trace and arguments.out:
+        note_input(arguments.trace)
+        require_no_input(Path(arguments.out))
     measured: dict[str, Result] = {}
     for name in _chosen_parts(arguments.parts):
         result = _measure(name, arguments, screen)
@@ -112,7 +116,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     else:
         screen.say(_command_to_repeat(arguments))
     if arguments.out:
-        with open_to_write(Path(arguments.out)) as file:
+        with create_text(Path(arguments.out)) as file:
             json.dump(document, file)
     if arguments.save:
         results.save(measured, order=PARTS)

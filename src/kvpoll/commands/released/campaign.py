@@ -11,11 +11,12 @@ from typing import Any
 from kvpoll.commands import run, seeds
 from kvpoll.commands.options import counted
 from kvpoll.commands.plan import plan_of
-from kvpoll.commands.screen import HOLDS, Screen
+from kvpoll.commands.screen import DEFECT, HOLDS, VIOLATED, Screen
 from kvpoll.compat.stores import Database, record_of_row, row_of_record
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, summary
 from kvpoll.sim.campaigns.plan import SWARM, simulator_digest
 from kvpoll.sim.inputs.faults import kinds
+from kvpoll.spec.file_access import has_gzip_name
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput
 
@@ -59,6 +60,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 f"{path}: there is no campaign store; run `kvpoll campaign --store {path}` first"
             )
         return _summarize(path, arguments.json, screen)
+    if has_gzip_name(path) and not path.exists():
+        raise BadInput(f"{path}: a SQLite store cannot be gzipped; choose a name without .gz")
     Database(path)  # Once the file exists, ``seeds`` recognizes its format.
     arguments.faults = arguments.faults or SWARM
     return seeds.act(plan_of(arguments), arguments, _ReleasedKeys())
@@ -125,4 +128,6 @@ def _summarize(path: Path, as_json: bool, screen: Screen) -> int:
         screen.json({"campaigns": campaigns, "repeat": line})
     else:
         screen.say(line)
-    return max(map(seeds.status_of, campaigns), default=HOLDS)
+    if any(campaign["crashed"] for campaign in campaigns):
+        return DEFECT
+    return VIOLATED if any(campaign["broken"] for campaign in campaigns) else HOLDS

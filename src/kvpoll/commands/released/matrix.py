@@ -13,11 +13,11 @@ from kvpoll.commands.options import (
     Parser,
     counted,
     folder_to_write,
-    open_to_write,
 )
 from kvpoll.commands.released.rows import print_rows
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.sim.inputs.scenario import find, names_available
+from kvpoll.spec.file_access import create_text
 from kvpoll.spec.protocol import REFERENCE, load
 
 
@@ -60,9 +60,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         found = matrix.perform_all(tasks, jobs, arguments.max_states or matrix.STATES, advance)
     rows = [_row(cell) for cell in found]
     if folder is not None:
-        with open_to_write(folder / "matrix.json") as file:
+        with create_text(folder / "matrix.json") as file:
             file.write(json.dumps({"found": found}) + "\n")
-        with open_to_write(folder / "matrix.md") as file:
+        with create_text(folder / "matrix.md") as file:
             file.write(_markdown(rows))
     print_rows(arguments, screen, "cells", rows)
     return VIOLATED if any(row["broken"] for row in rows if row["profile"] == REFERENCE) else HOLDS

@@ -8,12 +8,12 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from kvpoll.commands.options import open_to_write
+from kvpoll.spec.file_access import create_text
 
 
 def saved(stem: str, text: str) -> str:
     """Write a generated TOML file below ``.kvpoll/``, named after its content. Returns its path."""
     path = Path(".kvpoll") / f"{stem}-{hashlib.sha256(text.encode()).hexdigest()[:8]}.toml"
-    with open_to_write(path) as file:
+    with create_text(path) as file:
         file.write(text)
     return str(path)

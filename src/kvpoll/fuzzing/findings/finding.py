@@ -23,6 +23,7 @@ from kvpoll.fuzzing.findings.symptoms import Symptom, symptoms
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.player import Run, bounds_of
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import encoded_for, reading
 from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.limit_scale import how_to_raise
 from kvpoll.spec.source import BadInput
@@ -182,7 +183,8 @@ class Finding:
             "bounds": self.bounds._asdict(),
         }
         lines = [json.dumps(header), *map(encode, self.events)]
-        path.write_text("\n".join(lines) + "\n", encoding="utf-8")
+        text = "\n".join(lines) + "\n"
+        path.write_bytes(encoded_for(path, text.encode()))
 
 
 def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
@@ -254,12 +256,14 @@ def _read_first_value(path: Path) -> object:
     size_max = file_limits.FINDING_HEADER.size_max
     data = b""
     try:
-        with path.open("rb") as file:
+        with reading(path) as file:
             data = file.read(size_max)
         text = data.decode(json.detect_encoding(data), "replace")
         value, _ = json.JSONDecoder().raw_decode(text.lstrip())
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}") from None
+    except BadInput:
+        raise
     except (ValueError, RecursionError) as error:
         remedy = "give a file of `kvpoll fuzz`"
         if len(data) == size_max:

@@ -21,6 +21,7 @@ from kvpoll.fuzzing.findings.symptoms import symptoms
 from kvpoll.fuzzing.playing.cluster import connector_in
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.spec import RELEASE, file_limits
+from kvpoll.spec.file_access import encoded_for
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, nearest
 
@@ -132,7 +133,7 @@ def add_known(
     try:
         # Replace the file in one step, so that an interruption cannot truncate it.
         temporary = path.resolve().with_name(f"{path.name}.new")
-        temporary.write_text(text, "utf-8")
+        temporary.write_bytes(encoded_for(path, text.encode()))
         temporary.replace(path.resolve())
     except OSError as error:
         raise BadInput(

@@ -17,6 +17,7 @@ from kvpoll.fuzzing.case import Case, Data, Fault
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.playing.cluster import connector_in
 from kvpoll.spec import file_limits
+from kvpoll.spec.file_access import encoded_for
 from kvpoll.spec.source import BadInput
 
 FORMAT: Final = 2
@@ -92,7 +93,7 @@ def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
     text = f'{{"kvpoll_corpus": {number}, "tested": {tested}, "cases": [{lines}\n]}}\n'
     try:
         temporary = path.resolve().with_name(f"{path.name}.{os.getpid()}")
-        temporary.write_text(text, "utf-8")
+        temporary.write_bytes(encoded_for(path, text.encode()))
         temporary.replace(path.resolve())
     except OSError as error:
         raise BadInput(

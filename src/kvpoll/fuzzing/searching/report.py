@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from kvpoll.fuzzing.case import Case
 from kvpoll.fuzzing.findings.finding import Finding
+from kvpoll.spec.conclusion import Conclusion
 
 
 @dataclass
@@ -59,6 +60,8 @@ class Report:
     * functions: how many the connector has. never_ran: those that no case has run, by file.
     * untraced: why these three are empty, if they are.
     * corpus: the cases to keep, in a search that was given a corpus.
+
+    It is true only if the search has used its budget, and has no new finding.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -85,3 +88,13 @@ class Report:
     sightings: list[Finding] = field(default_factory=list, repr=False)
     sweep: list[SweptStage] = field(default_factory=list, repr=False)
     gaps: set[str] = field(default_factory=set, repr=False)
+
+    @property
+    def conclusion(self) -> Conclusion:
+        """The verdict of a search that has ended, and what is missing for one."""
+        undecided = ["the search was interrupted; let it end"] if self.interrupted else []
+        no_case = [] if self.cases else ["no case has run; raise the budget"]
+        return Conclusion(is_broken=bool(self.findings), undecided=undecided, idle=no_case)
+
+    def __bool__(self) -> bool:
+        return bool(self.conclusion)

@@ -118,7 +118,8 @@ class Checks:
         if protection and way in FALLBACKS:
             taken = "kvpoll's tcp" if way == "tcp" else "RDMA"
             raise Skipped(
-                f"{route} over {taken}, since the library's own link is unusable: {reason}"
+                f"{route} over {taken}, since the library's own link is unusable: {reason}; "
+                "repair that link, or name the transport that you will use"
             )
         if way == "sends":
             return f"{route} over kvpoll's tcp ({reason})"

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Literal, NotRequired, TypedDict
 
+from kvpoll.spec.conclusion import Conclusion
+
 StepResult = Literal["ok", "unproven", "failed"]
 """How a check has ended. It is "unproven" if these hosts cannot show what it tests."""
 
@@ -75,3 +77,17 @@ class Report(TypedDict):
     problem: str | None
     hosts: dict[str, HostReport]
     pairs: list[PairReport]
+
+
+def conclude(report: Report) -> Conclusion:
+    """Return the verdict on the path. An unproven step leaves it open."""
+    steps = [step for pair in report["pairs"] for step in pair["steps"]]
+    undecided = [
+        f"{step['step']} is unproven: {step['note']}"
+        for step in steps
+        if step["result"] == "unproven"
+    ]
+    if not report["complete"]:
+        undecided.append("the checks did not end; run them again")
+    has_failed = any(step["result"] == "failed" for step in steps)
+    return Conclusion(is_broken=bool(report["problem"]) or has_failed, undecided=undecided)

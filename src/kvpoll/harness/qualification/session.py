@@ -16,7 +16,7 @@ from kvpoll.harness.peer_check import Failed, Skipped
 from kvpoll.harness.qualification import link
 from kvpoll.harness.qualification.checks import Checks
 from kvpoll.harness.qualification.rank import Setup
-from kvpoll.harness.qualification.report import HostReport, PairReport, Report, StepResult
+from kvpoll.harness.qualification.report import HostReport, PairReport, Report, StepResult, conclude
 from kvpoll.harness.qualification.side import Call, Side
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.causes import cause_in
@@ -121,7 +121,7 @@ class Session:
         except Failed as error:
             self.report["problem"] = str(error)
         self.report["complete"] = True
-        self.report["healthy"] = not (self.report["problem"] or self.steps("failed"))
+        self.report["healthy"] = bool(conclude(self.report))
         self._show()
 
     def _check(self, sides: dict[str, Call], devices: tuple[str, str], mib: int) -> None:

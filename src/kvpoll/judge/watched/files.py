@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from kvpoll.spec import file_limits, recording
+from kvpoll.spec.file_access import is_gzipped, note_input
 from kvpoll.spec.recording import Header
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import DECODER, Marked
@@ -46,7 +47,8 @@ def has_recordings(inputs: Sequence[str]) -> bool:
 
 
 def _open(path: Path) -> Any:
-    return gzip.open(path) if path.suffix.lower() == ".gz" else path.open("rb")
+    note_input(path)
+    return gzip.open(path) if is_gzipped(path) else path.open("rb")
 
 
 def read_header(path: Path) -> Header | None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
 from kvpoll.judge.watched.findings import Finding, Harm
 from kvpoll.judge.watched.ranks import Rank
 from kvpoll.judge.watched.waits import Silence, Wait
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.recording import Header
 
@@ -37,11 +38,18 @@ class Report:
     unchecked: list[str]
 
     @property
-    def verdict(self) -> Literal["holds", "breaks", "inconclusive"]:
+    def conclusion(self) -> Conclusion:
         """A violation counts even if a part of the deployment is not recorded."""
-        if self.findings:
-            return "breaks"
-        return "inconclusive" if self.missing else "holds"
+        doubts = [f"not checked: {text}" for text in self.incomplete]
+        return Conclusion(is_broken=bool(self.findings), undecided=self.missing, doubts=doubts)
+
+    @property
+    def verdict(self) -> str:
+        """One of "holds", "breaks" and "inconclusive"."""
+        return self.conclusion.verdict
+
+    def __bool__(self) -> bool:
+        return bool(self.conclusion)
 
     @property
     def wrong_kv(self) -> list[str]:

@@ -27,20 +27,10 @@ IDLE: Final = "NothingHappens"
 
 
 class Property(NamedTuple):
-    """Names something that must hold in every run.
-
-    fails_if_undecided: otherwise that is only a warning, so that a change which an earlier release
-        has proved fails only with a counterexample.
-    """
+    """Names something that must hold in every run."""
 
     name: str
     sentence: str
-    fails_if_undecided: bool = False
-
-    @property
-    def lenient(self) -> Property:
-        """Return a part of this property that only warns if undecided. Both get one verdict."""
-        return self._replace(fails_if_undecided=False)
 
 
 NO_ILLEGAL_FACT: Final = Property(

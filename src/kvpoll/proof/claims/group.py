@@ -21,12 +21,10 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, Verdicts
 LEAST_POLL: Final = Property(
     "least-poll",
     "A group acts on the least poll that its ranks have for that request, whatever their queues.",
-    fails_if_undecided=True,
 )
 ALL_FREE: Final = Property(
     "all-free",
     "A group reuses a request's pages only when they are free on every rank.",
-    fails_if_undecided=True,
 )
 MERGES: Final = Assumption(
     "merges",

@@ -35,12 +35,10 @@ from kvpoll.statemachine.states import DpEntry, Resolution
 RIGHT_RANK: Final = Property(
     "right-rank",
     "Decode looks for a request on the DP rank that runs it, or the request fails.",
-    fails_if_undecided=True,
 )
 FINDS_RANK: Final = Property(
     "finds-rank",
     "A request that runs where the router says is not rejected, and decode learns its DP rank.",
-    fails_if_undecided=True,
 )
 DP_LISTING: Final = Assumption(
     "dp-listing",

@@ -34,12 +34,10 @@ from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, Verdicts
 ONE_DECISION: Final = Property(
     "one-decision",
     "All stages admit, conclude or drop a request alike, and only as every rank's state allows.",
-    fails_if_undecided=True,
 )
 NO_ORPHAN: Final = Property(
     "no-orphan",
     "No stage keeps a request that has failed on some rank, or succeeded on all.",
-    fails_if_undecided=True,
 )
 STAGE_MESSAGES: Final = Assumption(
     "stage-messages",

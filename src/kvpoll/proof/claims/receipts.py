@@ -21,17 +21,14 @@ from kvpoll.statemachine.ranks.messages import Publication, Receipt
 OWN_PAGES: Final = Property(
     "own-pages",
     "A Success counts only if its writer has written to this publication of the pages.",
-    fails_if_undecided=True,
 )
 OWN_PROMPT: Final = Property(
     "own-prompt",
     "If one writer has shown the request's digest, every counted writer has written that prompt.",
-    fails_if_undecided=True,
 )
 ACCEPTS_OWN: Final = Property(
     "accepts-own",
     "Writers that show the request's digest for its pages are counted, and never refused.",
-    fails_if_undecided=True,
 )
 TRUE_RECEIPTS: Final = Assumption(
     "true-receipts",

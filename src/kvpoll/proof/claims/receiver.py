@@ -118,11 +118,11 @@ class ReceiverClaim(rooms.RoomClaim):
             yield rooms.COMPLETE_SUCCESS
         has_succeeded = "Success" in (step.before.poll, step.after.poll)
         if step.times("ReleasePages") > 0 and has_succeeded and not history.is_given_up:
-            yield rooms.PAGE_LIFETIME.lenient
+            yield rooms.PAGE_LIFETIME
         # A fence covers only what was published before it.
         republishes = step.times("SendMetadata") > 0 and step.after.poll == "Failed"
         if republishes and history.has_pages and history.quiet & history.writers:
-            yield rooms.PAGE_LIFETIME.lenient
+            yield rooms.PAGE_LIFETIME
 
     def healthy_run(self, ranks: int) -> Iterator[tuple[str, Any]]:
         return healthy_run(ranks)

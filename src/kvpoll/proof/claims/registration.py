@@ -25,23 +25,18 @@ from kvpoll.proof.symbolic.values import Count
 from kvpoll.statemachine.decisions import watches_server
 from kvpoll.statemachine.states import Registration
 
-RETRIES: Final = Property(
-    "retries", "A rank whose first registration fails tries again.", fails_if_undecided=True
-)
+RETRIES: Final = Property("retries", "A rank whose first registration fails tries again.")
 REGISTERS: Final = Property(
     "registers",
     "A rank ends up registered, however late the server starts and however often it restarts.",
-    fails_if_undecided=True,
 )
 PACED: Final = Property(
     "paced",
     "At most one registration or retry is under way, and a pause follows a failure.",
-    fails_if_undecided=True,
 )
 UNREGISTERS: Final = Property(
     "unregisters",
     "A rank that leaves unregisters after its last registration, and then has left.",
-    fails_if_undecided=True,
 )
 SERVER_RECOVERS: Final = Assumption(
     "server-recovers",

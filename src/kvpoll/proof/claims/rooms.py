@@ -38,32 +38,26 @@ PAGE_LIFETIME: Final = Property(
     "page-lifetime",
     "Pages are freed, or left without a room, only when no write can reach them "
     "and the engine does not use them.",
-    fails_if_undecided=True,
 )
 FREED_ONCE: Final = Property(
     "freed-once",
     "Pages are freed at most once, and only if the room has any.",
-    fails_if_undecided=True,
 )
 COMPLETE_SUCCESS: Final = Property(
     "complete-success",
     "Success means that every writer has delivered all of its KV.",
-    fails_if_undecided=True,
 )
 POLL_ORDER: Final = Property(
     "poll-order",
     "A poll never moves backwards, and stays final until the engine clears it.",
-    fails_if_undecided=True,
 )
 ONE_REQUEST: Final = Property(
     "one-request",
     "A room rejects a second request, never its own, and is deleted only by expiry or eviction.",
-    fails_if_undecided=True,
 )
 KEPT_PROMISES: Final = Property(
     "kept-promises",
     "No write runs after a Success or an ack, and a Success follows all the KV.",
-    fails_if_undecided=True,
 )
 PROPERTIES: Final = (PAGE_LIFETIME, FREED_ONCE, COMPLETE_SUCCESS, POLL_ORDER, ONE_REQUEST)
 
@@ -172,9 +166,9 @@ class RoomClaim(Claim):
         if _admits_rival(step) or _deletes_early(step):
             yield ONE_REQUEST
         if step.times("ReleasePages") > 0 and step.after.poll in LIVE:
-            yield PAGE_LIFETIME.lenient
+            yield PAGE_LIFETIME
         if _rejects_owner(step):
-            yield ONE_REQUEST.lenient
+            yield ONE_REQUEST
 
     def next_situation(self, move: Move) -> Situation | None:
         return stored(move)
