@@ -211,7 +211,8 @@ def _require_explorable_faults(scenario: Scenario) -> None:
 def _listed_requests(scenario: Scenario) -> list[Ask]:
     if scenario.requests is None:
         problem = (
-            'only requests that are listed one by one can be explored: write kind = "requests"'
+            'only requests that are listed one by one can be explored: write kind = "requests", '
+            "or use `kvpoll run --seeds N`"
         )
         raise scenario.source.error(("workload", "kind"), problem)
     return asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)

@@ -41,7 +41,7 @@ def test_a_cell_has_its_committed_counts_and_verdicts(task):
         assert result["broken"]
     assert not result.get("not_played")
     if task.how == "explored" and task.profile == "reference" and not task.adapter:
-        assert set(result["unfired"]) <= {"clock_offset"}, "a fault that never strikes"
+        assert not result["unfired"], "a fault that never strikes"
 
 
 def test_a_change_of_the_code_that_leaves_the_tables_alone_changes_a_cell():

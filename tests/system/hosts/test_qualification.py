@@ -118,10 +118,10 @@ class Hosts:
         report = self.report("decode")
         print(outputs[1], json.dumps([pair.get("logs") for pair in report["pairs"]], indent=1))
         assert report == self.report("prefill") and report["complete"], outputs
-        assert [each.poll() for each in commands] == [not report["healthy"]] * 2
-        assert report["healthy"] == all(
-            "failed" not in results(pair).values() for pair in report["pairs"]
-        )
+        found = {result for pair in report["pairs"] for result in results(pair).values()}
+        status = 1 if "failed" in found else 4 if "unproven" in found else 0
+        assert [each.poll() for each in commands] == [status] * 2
+        assert report["healthy"] == (status == 0)
         assert all(
             step["note"] in output
             for output in outputs

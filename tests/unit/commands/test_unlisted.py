@@ -1,4 +1,4 @@
-"""A violation that ``[[expect]]`` tolerates without listing it is shown, and keeps the verdict."""
+"""A violation that ``[[expect]]`` does not list fails, unless a "*" tolerates it."""
 
 import json
 from pathlib import Path
@@ -13,20 +13,31 @@ from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.spec.protocol import load
 
 LISTED = 'follows = ["L1", "L2", "L8", "L9", "L10", "O2"]'
-TOLERANT = {
-    "widened": 'follows = ["L1", "L2", "L8", "L10", "O2"]',
-    "any": 'follows = ["L1", "L2", "L8", "L10", "O2", "*"]',
-}
-"""Two ways to tolerate L9."""
 
 
-@pytest.fixture(params=TOLERANT)
-def tolerant(request, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
+def write_without_l9(follows):
     text = find("late-start").read_text()
     assert LISTED in text
-    Path("mine.kvpoll.toml").write_text(text.replace(LISTED, TOLERANT[request.param]))
+    Path("mine.kvpoll.toml").write_text(text.replace(LISTED, follows))
     return "./mine.kvpoll.toml"
+
+
+@pytest.fixture(autouse=True)
+def _own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def tolerant():
+    return write_without_l9('follows = ["L1", "L2", "L8", "L10", "O2", "*"]')
+
+
+def test_without_a_wildcard_it_fails_reproduce_and_the_plugin(capsys):
+    strict = write_without_l9('follows = ["L1", "L2", "L8", "L10", "O2"]')
+    assert main(["reproduce", strict]) == 1
+    assert "broke and was not expected to" in capsys.readouterr().out
+    command = processes.python("-m", "pytest", "-p", "kvpoll.testing.plugin", strict)
+    assert "L9 (no-stall) is violated" in processes.run(command, status=1, forked=True).stdout
 
 
 def test_reproduce_shows_it_and_fails_only_on_request(tolerant, capsys):

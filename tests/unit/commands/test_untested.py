@@ -45,7 +45,7 @@ def kvpoll(tmp_path, monkeypatch, capsys):
         ("run", LATE, "never fired: rank_crash on D0 at 60 s;"),
         ("run", UNTRIGGERED, "never fired: rank_crash on D0 with a trigger on Fenced;"),
         ("run", EMPTY, "there was no request"),
-        (SEEDS, LATE, "never fired in any seed: rank_crash on D0 at 60 s;"),
+        (SEEDS, LATE, "never fired: rank_crash on D0 at 60 s;"),
         (SEEDS, EMPTY, "there was no request"),
         ("explore --states 1", HEALTHY, "the search is incomplete"),
         ("explore --invariant L2", HEALTHY, "no selected invariant"),
@@ -53,13 +53,11 @@ def kvpoll(tmp_path, monkeypatch, capsys):
         ("explore", EMPTY | {"faults": {"write_fail": 1}}, "any interleaving: write_fail;"),
     ],
 )
-def test_what_was_not_tested_is_a_warning_and_on_request_an_error(
-    kvpoll, command, scenario, warning
-):
+def test_what_was_not_tested_leaves_no_verdict(kvpoll, command, scenario, warning):
     Path("mine.toml").write_text(write(scenario))
-    for option, expected in (("", 0), ("--require-checked", 1)):
+    for option in ("", "--require-checked"):
         status, output = kvpoll(f"{command} ./mine.toml {option}")
-        assert (status, warning in output) == (expected, True)
+        assert (status, warning in output) == (4, True)
 
 
 @pytest.mark.parametrize(
@@ -80,13 +78,13 @@ def test_a_trace_without_requests_is_named(kvpoll):
     for name, scenario in (("empty", EMPTY), ("healthy", HEALTHY)):
         with Path(f"{name}.jsonl").open("w") as file, warnings.catch_warnings(action="ignore"):
             sim.run(scenario, record=file)
-    for command in ("validate", "view"):
+    for command, expected in (("validate", 4), ("view", 0)):
         status, output = kvpoll(f"{command} empty.jsonl")
-        assert (status, "no request to check" in output) == (0, True)
-    assert kvpoll("validate empty.jsonl --require-checked")[0] == 1
+        assert (status, "no request to check" in output) == (expected, True)
+    assert kvpoll("validate empty.jsonl --require-checked")[0] == 4
     assert kvpoll("validate healthy.jsonl --require-checked")[0] == 0
     assert kvpoll("validate healthy.jsonl --require-checked --invariant S5")[0] == 0
-    assert kvpoll("validate healthy.jsonl --require-checked --invariant L2")[0] == 1
+    assert kvpoll("validate healthy.jsonl --invariant L2")[0] == 4
 
 
 @pytest.mark.usefixtures("kvpoll")
@@ -95,11 +93,9 @@ def test_the_library_names_a_fault_that_never_fired():
     with pytest.warns(UncheckedWarning, match=name):
         result = sim.run(LATE)
     assert result.unfired == [name]
-    assert f"holds (never fired: {name})" in repr(result)
-    with pytest.warns(UncheckedWarning, match=name):
-        assert_holds(result)
+    assert f"no verdict (your fault never fired: {name};" in repr(result)
     with pytest.raises(AssertionError, match=name):
-        assert_holds(result, require_checked=True)
+        assert_holds(result)
 
 
 @pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")

@@ -1,4 +1,4 @@
-"""A result that holds says so if it has tested less than its author meant."""
+"""A result says so if it has tested less than its author meant."""
 
 from __future__ import annotations
 
@@ -47,12 +47,10 @@ def test_the_library_names_an_invariant_that_was_never_called(check) -> None:
     idle, busy = load_invariants("checks.py")
     with pytest.warns(UncheckedWarning, match=NEVER_CALLED):
         result = check(FILE, invariants=[idle, busy])
-    assert "idle" in result.unchecked and "never called: idle" in repr(result)
+    assert "idle" in result.unchecked and NEVER_CALLED in repr(result)
     assert result.coverage["busy"].checked > 0
-    with pytest.warns(UncheckedWarning, match=NEVER_CALLED):
-        assert_holds(result)
     with pytest.raises(AssertionError, match=NEVER_CALLED):
-        assert_holds(result, require_checked=True)
+        assert_holds(result)
     with warnings.catch_warnings(action="error", category=UncheckedWarning):
         assert_holds(check(FILE, invariants=[busy]), require_checked=True)
 
@@ -62,19 +60,19 @@ def test_the_library_names_an_invariant_that_was_never_called(check) -> None:
 )
 def test_a_command_names_an_invariant_that_was_never_called(command: str, capsys) -> None:
     words = [*command.split(), FILE, "--check"]
-    assert main([*words, "checks.py"]) == 0
+    assert main([*words, "checks.py"]) == 4
     assert NEVER_CALLED in capsys.readouterr().err
-    assert main([*words, "checks.py", "--require-checked"]) == 1
+    assert main([*words, "checks.py", "--require-checked"]) == 4
     assert NEVER_CALLED in capsys.readouterr().err
     assert main([*words, "checks.py:busy", "--require-checked"]) == 0
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize(("flags", "status"), [([], 0), (["--kvpoll-require-checked"], 1)])
-def test_the_plugin_names_an_invariant_that_was_never_called(flags: list[str], status: int) -> None:
+@pytest.mark.parametrize("flags", [[], ["--kvpoll-require-checked"]])
+def test_the_plugin_names_an_invariant_that_was_never_called(flags: list[str]) -> None:
     Path("pytest.ini").write_text("[pytest]\nkvpoll_invariants = checks.py\n")
     done = processes.run(
-        processes.python("-m", "pytest", "-p", "kvpoll.testing.plugin", *flags), status=status
+        processes.python("-m", "pytest", "-p", "kvpoll.testing.plugin", *flags), status=1
     )
     assert NEVER_CALLED in done.stdout
 

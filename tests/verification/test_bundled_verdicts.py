@@ -1,0 +1,22 @@
+"""`kvpoll run` has a verdict on every bundled scenario that draws its faults from a budget.
+
+The tests of the races check the other files, whose ``[[expect]]`` requires each fault to fire.
+"""
+
+import pytest
+from support.snippets import ROOT
+
+from kvpoll import sim
+
+WITH_BUDGET = [
+    path.stem
+    for path in sorted(ROOT.glob("sim/scenarios/**/*.toml"))
+    if "\n[faults]\n" in path.read_text(encoding="utf-8")
+]
+
+
+# Of two drawn faults, one may keep the request from meeting the other.
+@pytest.mark.filterwarnings("ignore:drawn faults that never fired")
+@pytest.mark.parametrize("name", WITH_BUDGET)
+def test_a_drawn_fault_fires(name):
+    assert sim.run(name).conclusion.missing == []
