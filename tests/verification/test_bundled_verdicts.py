@@ -6,7 +6,7 @@ The tests of the races check the other files, whose ``[[expect]]`` requires each
 import pytest
 from support.snippets import ROOT
 
-from kvpoll import sim
+from kvpoll.cli import main
 
 WITH_BUDGET = [
     path.stem
@@ -15,8 +15,6 @@ WITH_BUDGET = [
 ]
 
 
-# Of two drawn faults, one may keep the request from meeting the other.
-@pytest.mark.filterwarnings("ignore:drawn faults that never fired")
 @pytest.mark.parametrize("name", WITH_BUDGET)
 def test_a_drawn_fault_fires(name):
-    assert sim.run(name).conclusion.missing == []
+    assert main(["run", name]) == 0

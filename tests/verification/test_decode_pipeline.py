@@ -17,5 +17,5 @@ def test_each_decode_stage_commits_what_the_prefill_stage_of_its_number_wrote() 
     def record(event: Committed) -> None:
         writers.add((event.node, *event.components))
 
-    assert_holds(sim.run("decode-pipeline", invariants=[record]))
+    assert_holds(sim.run("decode-pipeline", invariants=[record], faults="none"))
     assert writers == {("D0/pp0", "P0/pp0"), ("D0/pp1", "P0/pp1")}

@@ -3,6 +3,7 @@
 import pytest
 
 from kvpoll import sim
+from kvpoll.testing import UncheckedWarning
 from kvpoll.sim.hooks import RouterHooks
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.source import BadInput
@@ -50,7 +51,8 @@ def test_the_explorer_lets_an_attempt_during_a_drain_fail_the_one_that_it_overla
         timing={"probes": 0},
         faults={"drain": 1},
     )
-    assert not sim.explore(shared, only=["L8"], depth=9, liveness=False).counterexamples
+    with pytest.warns(UncheckedWarning, match="incomplete"):
+        assert not sim.explore(shared, only=["L8"], depth=9, liveness=False).counterexamples
 
 
 @pytest.mark.parametrize("name", ["memory-late", "long-prompt", "link-cut", "dynamo-13691"])
@@ -126,17 +128,18 @@ def test_a_rival_does_not_excuse_the_failure_of_a_request_that_is_being_sent():
 @pytest.mark.parametrize(("after_s", "cause"), [(0.5, "client_left"), (1.5, "decode_abort")])
 def test_an_abort_is_a_cause_only_once_its_leg_has_arrived(lateness, after_s, cause):
     abort = {"target": "R", "at_s": 1, "share": 1, "random": False}
-    result = sim.run(
-        scenario(
-            {"at_s": 2, "input_tokens": 4000},
-            topology={"link_bytes_per_s": 2e7},
-            timing={"probes": 0},
-            fault=[
-                lateness | {"at_s": 1},
-                abort | {"kind": "decode_abort", "after_s": after_s},
-                abort | {"kind": "client_abort", "after_s": 6},
-            ],
-        )
+    racing = scenario(
+        {"at_s": 2, "input_tokens": 4000},
+        topology={"link_bytes_per_s": 2e7},
+        timing={"probes": 0},
+        fault=[
+            lateness | {"at_s": 1},
+            abort | {"kind": "decode_abort", "after_s": after_s},
+            abort | {"kind": "client_abort", "after_s": 6},
+        ],
     )
+    loser = "decode_abort" if cause == "client_left" else "client_abort"
+    with pytest.warns(UncheckedWarning, match=f"never fired: {loser}"):
+        result = sim.run(racing)
     assert result.outcome.causes == {cause: 1}
     assert "S9" not in broken(result)

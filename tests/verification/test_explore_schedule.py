@@ -111,11 +111,11 @@ def test_an_incomplete_search_does_not_print_holds(tmp_path, capsys):
     path = tmp_path / "one.toml"
     path.write_text(write(scenario()))
     command = ["explore", str(path), "--states", "5"]
-    assert main(command) == 0
+    assert main(command) == 4
     assert "holds" not in capsys.readouterr().out.replace(str(path), "")
-    assert main([*command, "--json"]) == 0
+    assert main([*command, "--json"]) == 4
     printed = json.loads(capsys.readouterr().out)
-    assert printed["verdict"] == "holds"
+    assert printed["verdict"] == "inconclusive"
     assert printed["complete"] is False
 
 

@@ -72,6 +72,8 @@ def test_a_prefill_that_does_not_wait_fails_a_healthy_request(routing):
     assert "L8" in broken(sim.run(scenario, values={"failover_wait_s": 0}))
 
 
+# In some of the generated histories, an abort comes after its request has ended.
+@pytest.mark.filterwarnings(r"ignore:your fault never fired. \w+_abort")
 @pytest.mark.parametrize("deployment", DEPLOYMENTS, ids="/".join)
 def test_the_reference_holds_in_a_sample_of_histories(deployment):
     possible = list(filter(deployment.allows, histories()))
@@ -127,6 +129,9 @@ def test_a_tp_group_takes_over_from_one_with_an_unreachable_rank(silent_rank, id
 
 def test_a_failover_into_a_room_that_another_attempt_has_taken_is_no_needless_failure():
     history = ("prefill2", "drain", "failover", "pause", "decode2")
-    result = sim.run(scenario_of(history, Deployment("numbers", "plain")))
+    scenario = scenario_of(history, Deployment("numbers", "plain"))
+    # The rejection answers the first client before it would give up.
+    scenario["fault"] = [fault for fault in scenario["fault"] if fault["kind"] != "client_abort"]
+    result = sim.run(scenario)
     assert result.outcome.causes == {"room_in_use": 1}
     assert not broken(result)

@@ -253,9 +253,9 @@ def test_hooks_that_never_ran_are_pointed_out(kvpoll, command):
 
     idle = "def preempt(self, job): pass"
     called = "def end_turn(self): pass"
-    assert printed_with(idle).count("no step of Mine was called") == 1
+    assert printed_with(idle).count("Mine.preempt was never called") == 1
     assert "Mine.preempt was never called" in printed_with(f"{idle}\n{called}")
-    assert "kvpoll: warning" not in printed_with(called)
+    assert "kvpoll: " not in printed_with(called)
 
 
 def test_reproduce_names_the_classes_that_it_leaves_out(kvpoll):
@@ -366,6 +366,8 @@ DECODE_PREEMPTS = (hooks.DecodeHooks, "preempt")
 STEPS = [(part, name) for part in PARTS for name in steps_of(part)]
 
 
+# A skipped step can keep every request from reaching a fault. With the usual steps, all fire.
+@pytest.mark.filterwarnings("ignore:your fault never fired")
 @pytest.mark.parametrize(("part", "name"), quick(STEPS, *STEPS[::4]))
 def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
     bundled = "sglang-31473" if name == "give_way" else None
@@ -383,6 +385,10 @@ def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
     for how in ("skip", "delay"):
         is_unchanged = trace_of(scenario, changed(part, name, how)) == kept
         assert is_unchanged == leaves_no_trace, how
+
+
+def test_every_fault_of_that_scenario_fires():
+    assert not sim.run(EVERY_STEP).unfired
 
 
 def test_hooks_can_allocate_memory():

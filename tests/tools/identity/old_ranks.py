@@ -28,3 +28,6 @@ def copy_package(release: str, folder: Path) -> None:
     shutil.copytree(ROOT / "src" / "kvpoll", package, ignore=left_out)
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as archive:
         archive.extractall(package, filter="data")
+    # Today's simulator asks which rows of defects have fired. The search adds no defects.
+    with (package / "statemachine" / "roles.py").open("a", encoding="utf-8") as roles:
+        roles.write("\n\nMachines.fired = frozenset()\n")

@@ -231,7 +231,7 @@ def test_reproduce_says_everything_that_is_not_as_expected(tell: Any) -> None:
     assert told.out.splitlines()[1].split()[2:6] == ["holds", "-", "-", "NO"]
     assert told.out.splitlines()[3:] == [
         "wrong: a small cluster",
-        "  holds under reference",
+        "  no verdict under reference",
         "",
         "wrong under reference: S1 (page-lifetime) was expected to break and did not",
         "wrong under reference: mark 'never' was never seen",

@@ -16,7 +16,7 @@ def test_the_repeat_line_of_validate_keeps_a_defect_file(tmp_path, monkeypatch, 
     Path("mine.toml").write_text(
         'title = "mine"\n[receiver]\nSetupFinished = ["+ Failed -> WaitingForInput"]\n'
     )
-    assert main(["run", "happy", "--defect", "mine.toml", "--record", "trace.jsonl"]) == 0
+    assert main(["run", "happy", "--defect", "mine.toml", "--record", "trace.jsonl"]) == 4
     assert main(["validate", "trace.jsonl", "--defect", "mine.toml"]) == 0
     repeat = shlex.split(capsys.readouterr().out.splitlines()[-1])
     assert repeat[-2:] == ["--defect", "mine.toml"] and main(repeat[1:]) == 0

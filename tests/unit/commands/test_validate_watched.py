@@ -35,7 +35,7 @@ def test_a_gap_fails_only_with_require_checked(tmp_path):
     story = healthy(tmp_path)
     story.decode.at(2).gap()
     kvpoll("validate", story.until(3), status=0)
-    assert "a gap" in kvpoll("validate", tmp_path, "--require-checked", status=1).stderr
+    assert "a gap" in kvpoll("validate", tmp_path, "--require-checked", status=4).stderr
 
 
 def test_one_side_alone_is_inconclusive(tmp_path):

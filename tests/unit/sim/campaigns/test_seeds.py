@@ -184,7 +184,7 @@ def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
     out = ended.stdout
     # In three simulated seconds, some faults meet no request. Which depends on the seeds that ran.
     at_most_that_warning = re.compile(
-        r"(kvpoll: warning: faults that never fired in any seed: .*\n)?"
+        r"(kvpoll: warning: drawn faults that never fired in any seed: .*\n)?"
     )
     assert at_most_that_warning.fullmatch(ended.stderr)
     done = stored("s.jsonl")

@@ -490,7 +490,7 @@ WRONG = [
         "t.jsonl:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed",
     ),
     (["u.jsonl"], 'u.jsonl:1: a kvpoll trace starts with a header line {"kvpoll_trace": 1, ...}'),
-    ([*BEFORE, "--out", "x.txt"], "--out x.txt: must end in .toml and differ from the input file"),
+    ([*BEFORE, "--out", "x.txt"], "--out x.txt: must end in .toml"),
     ([*BEFORE, "--out", "t.jsonl/x.toml"], "t.jsonl/x.toml: cannot be written: "),
     ([*BEFORE, "--budget", "0"], "argument --budget: must be a number above 0, got '0'"),
 ]

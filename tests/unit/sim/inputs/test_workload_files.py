@@ -254,7 +254,8 @@ def test_the_command_prints_format_unit_and_rows_and_repeats_the_unit(capsys):
     assert (
         "7 requests: 7 succeeded" in printed and "--trace b.csv --time-unit s --seed 0" in printed
     )
-    result = sim.run({"workload": {"kind": "file", "path": "b.csv"}, "timing": {"probes": 0}})
+    with pytest.warns(UserWarning, match="before the end of b.csv"):
+        result = sim.run({"workload": {"kind": "file", "path": "b.csv"}, "timing": {"probes": 0}})
     assert result.as_json()["workload"]["rows_played"] == result.outcome.requests == 3
 
 
