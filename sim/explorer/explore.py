@@ -118,9 +118,7 @@ def explore(
     """
     profile = scenario.tuned(profile)
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
-    scenario.require_plain(profile, "the explorer", has_pull=True)
-    scenario.check_topology(profile, scenario.faults)
-    _require_explorable_faults(scenario)
+    _require_explorable(scenario, profile)
     asks = _listed_requests(scenario)
     make_cluster = _cluster_class(scenario, profile)
     has_clock = scenario.timing.tick_s > 0
@@ -199,7 +197,9 @@ def _without_timed_waits(explored: Explored, protocol: Protocol) -> Explored:
     )
 
 
-def _require_explorable_faults(scenario: Scenario) -> None:
+def _require_explorable(scenario: Scenario, profile: Profile) -> None:
+    scenario.require_plain(profile, "the explorer", has_pull=True)
+    scenario.check_topology(profile, scenario.faults)
     for name, kind in kinds().items():
         if name in scenario.budget and "explore" not in kind.tools:
             problem = f"the explorer cannot inject {name}; remove it, or use `kvpoll run`"

@@ -219,11 +219,12 @@ class Scenario:
                 allowed += [kind] * count
         rng = random.Random(f"{self.seed + seed}/budget")
         drawn = rng.sample(allowed, min(self.budget[TOTAL], len(allowed)))
+        arrivals_s = [each.t for each in self.requests or () if each.t < self.timing.hostile_s]
         faults = []
         for index, kind in enumerate(drawn):
             fault = draw_fault(rng, kinds()[kind], self.topology, self.timing.hostile_s)
-            if self.requests:
-                fault = aimed(rng, fault, rng.choice(self.requests).t)
+            if arrivals_s:
+                fault = aimed(rng, fault, rng.choice(arrivals_s))
             if kind in drawn[:index]:
                 # The injector tells faults apart by their ids.
                 fault = dataclasses.replace(fault, id=f"{kind}-{index}")

@@ -19,6 +19,7 @@ from kvpoll.sim.outcomes.unapplied import Tool, unapplied, without_effect
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.conclusion import Conclusion, of_samples
 from kvpoll.spec.invariants.coverage import total_of
+from kvpoll.spec.own_rows import unfired_rows
 
 Record = Mapping[str, Any]
 
@@ -39,6 +40,9 @@ def conclude_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> Co
     if outcome.interrupted:
         return Conclusion(is_broken=bool(outcome.violations), undecided=[INTERRUPTED])
     record = as_object(outcome, None)
+    if tool == "real" and unfired_rows(prepared.profile, fired=()):
+        # Real processes do not report their rows, so the same run in the simulator stands in.
+        record["unfired_rows"] = prepared.run(int(outcome.seed))().unfired_rows
     conclusion = _conclude_record(prepared, record, tool)
     return replace(
         conclusion,

@@ -104,8 +104,9 @@ MODELS = sorted(path.name for path in (RELEASE / "files" / "models").iterdir())
 def test_a_model_converts_to_a_scenario_that_is_explored(model):
     [command] = run_json("convert", f"models/{model}")[1].values()
     assert command == f"kvpoll explore ./converted/{model}"
-    old, new = (sim.explore(f"{folder}/{model}", depth=2) for folder in ("models", "converted"))
-    assert old.holds and old.states == new.states > 2
+    with pytest.warns(UserWarning, match="the search is incomplete"):
+        old, new = (sim.explore(f"{folder}/{model}", depth=2) for folder in ("models", "converted"))
+    assert not old.violations and old.states == new.states > 2
 
 
 def test_a_counterexample_says_what_replaces_its_moves_and_that_finds_it_again(capsys):
@@ -258,11 +259,15 @@ def test_every_flag_of_the_released_help_is_accepted(verb):
         ("list models rules", "waiting_timeout_s"),
         ("replay 'kvpoll run happy --seed 3'", "identical"),
         ("validate breaks.jsonl --no-invariants", "no invariant broke"),
-        ("validate breaks.jsonl --invariant L2 --part", "no invariant broke"),
     ],
 )
 def test_a_released_command_works(line, shows, capsys):
     assert main(shlex.split(line)) == 0 and shows in capsys.readouterr().out
+
+
+def test_an_invariant_that_a_part_of_a_trace_cannot_show_gets_no_verdict(capsys):
+    assert main(shlex.split("validate breaks.jsonl --invariant L2 --part")) == 4
+    assert "no invariant broke" in capsys.readouterr().out
 
 
 def test_validate_stops_after_so_many_findings():

@@ -28,6 +28,8 @@ CALLED_PAGES_FREE = [
 
 INTENDED: dict[str, list[str]] = {
     "python_api": [
+        "/kvpoll.proof.PropertyResult/members/is_warning is gone",
+        "/kvpoll.proof.PropertyResult: parameter is_warning is gone",
         "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
         *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE),
         *(f"/kvpoll.runtime.endpoint.{change}" for change in CALLED_PAGES_FREE),

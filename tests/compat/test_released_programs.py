@@ -46,6 +46,10 @@ def upgraded(program: Path, folder: Path) -> Path:
         text = re.sub(
             r"(DecodeEndpoint\(Settings\(.*)\)\) as", r'\1, skip_checks=["prompt"])) as', text
         )
+    if program.name == "require_checked.py":
+        # It expected the false pass. Its invariant forbids its event, and now declares that.
+        text = text.replace('needs a fence.")', 'needs a fence.", forbids_event=True)')
+        text = re.sub(r"with pytest\.\w+\(\w+\):\n +", "", text)
     copy = folder / program.name
     copy.write_text(text, encoding="utf-8")
     return copy

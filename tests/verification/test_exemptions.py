@@ -3,10 +3,10 @@
 import pytest
 
 from kvpoll import sim
-from kvpoll.testing import UncheckedWarning
 from kvpoll.sim.hooks import RouterHooks
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.source import BadInput
+from kvpoll.testing import UncheckedWarning
 
 PULL = {"profile": "reference", "values": {"transfer": "pull"}}
 

@@ -70,7 +70,9 @@ def test_a_message_that_is_deferred_and_resumed_without_end_is_bad_input(tmp_pat
 
 def test_the_count_of_calls_leaves_a_run_with_harmless_rows_alone(tmp_path, monkeypatch):
     monkeypatch.setattr(defect_errors, "CALLS_AT_ONCE_MAX", 20)
-    defects = defect_file(tmp_path, "sender", "Cleared", "Absent ignored")
+    defects = defect_file(
+        tmp_path, "sender", "pairs", "Success with Exposed -> Released: ReleasePages"
+    )
     result = sim.run("happy", defects=defects)
     assert result.holds
     assert result.outcome.events > 100

@@ -32,13 +32,18 @@ def losing(target, message, **topology):
     return {"topology": topology, "workload": requests(), "fault": [fault], "timing": {"probes": 0}}
 
 
+GENERATED = pytest.mark.filterwarnings("ignore:your fault never fired")
+"""A generated scenario lists drawn faults as its own, and some of those miss."""
+
 LOST = [("D0", "Metadata"), ("P0", "WriteRequest"), ("D0", "WriteGrant"), ("P0", "Status")]
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
 @pytest.mark.parametrize("race", ORIGINAL)
 def test_the_original_races_break_nothing_with_an_adapters_settings(race, adapter):
-    result = sim.run(race, profile="reference", adapter=adapter)
+    # In vLLM, no rank asks the bootstrap server where a request runs, so it cannot be slow.
+    faults = "none" if (race, adapter) == ("sglang-21299", "vllm") else "scenario"
+    result = sim.run(race, profile="reference", adapter=adapter, faults=faults)
     assert_holds(result)
     assert result.outcome.succeeded >= 4
     assert f"--adapter {adapter}" in result.repeat
@@ -59,6 +64,7 @@ def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
         "a late write joins two requests with one room",
     ],
 )
+@GENERATED
 def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
     assert check(tmp_path, ("swarm", seed, adapter)).report == []
 
@@ -236,6 +242,7 @@ def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fa
     assert "transfer_timeout" not in outcome.causes
 
 
+@GENERATED
 def test_a_request_may_succeed_although_a_dummy_rank_fails():
     """In this run, a slow prefill rank that sends no KV suspects decode after the commit."""
     scenario = swarm(1445)
@@ -245,6 +252,7 @@ def test_a_request_may_succeed_although_a_dummy_rank_fails():
     assert result.coverage["S9"].relaxed["dummy_rank"] == 1
 
 
+@GENERATED
 def test_a_request_may_succeed_by_a_write_that_prefill_has_given_up_on():
     """Prefill's report of the failure is lost, and the write then lands with its notification."""
     result = sim.run(swarm_with_failovers(871054), adapter="vllm")
@@ -252,6 +260,7 @@ def test_a_request_may_succeed_by_a_write_that_prefill_has_given_up_on():
     assert result.coverage["S9"].relaxed["write_landed"] == 1
 
 
+@GENERATED
 def test_a_restarted_decode_does_not_take_the_goodbye_for_its_predecessor(monkeypatch):
     """A draining prefill has finished with the old instance, and still writes to the new one."""
 
@@ -263,12 +272,13 @@ def test_a_restarted_decode_does_not_take_the_goodbye_for_its_predecessor(monkey
         receive(rank, message)
 
     scenario = swarm_with_failovers(880206)
-    assert sim.run(scenario, adapter="vllm").holds
+    assert not sim.run(scenario, adapter="vllm").violations
     monkeypatch.setattr(Rank, "receive", take_any)
     assert "S1" in sim.run(scenario, adapter="vllm").outcome.violations
 
 
 @pytest.mark.parametrize("seed", [880323, 881577])
+@GENERATED
 def test_prefill_may_time_out_while_a_faulty_server_holds_up_one_decode_rank(seed):
     result = sim.run(swarm_with_failovers(seed), adapter="vllm")
     assert not result.violations
@@ -276,19 +286,21 @@ def test_prefill_may_time_out_while_a_faulty_server_holds_up_one_decode_rank(see
 
 
 @pytest.mark.filterwarnings("ignore:.*must be less than tombstone_timeout_s")
+@GENERATED
 def test_an_abort_is_not_repeated_to_a_rank_that_may_have_deleted_the_room(monkeypatch):
     """One prefill rank succeeds, and the other is cut off for longer than a tombstone lasts."""
     scenario = swarm_with_failovers(871059)
     options = {"adapter": "sglang", "values": {"tombstone_timeout_s": 150}}
-    assert sim.run(scenario, **options).holds
+    assert not sim.run(scenario, **options).violations
     monkeypatch.setattr(DecodeEndings, "may_have_deleted", lambda *_: False)
     assert set(sim.run(scenario, **options).outcome.violations) == {"S4"}
 
 
+@GENERATED
 def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkeypatch):
     """One rank of the draining decode is paused for longer than prefill's tombstone lasts."""
     scenario = swarm_with_failovers(880641)
-    assert sim.run(scenario, adapter="sglang").holds
+    assert not sim.run(scenario, adapter="sglang").violations
     monkeypatch.delattr(Sender, "may_get_late_messages")
     assert set(sim.run(scenario, adapter="sglang").outcome.violations) == {"S4"}
 
@@ -300,14 +312,16 @@ def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkey
         pytest.param(910820, id="a slow server lists a rank after it has unregistered"),
     ],
 )
+@GENERATED
 def test_a_stale_listing_raises_no_alarm(seed):
-    assert sim.run(swarm_with_failovers(seed), adapter="vllm").holds
+    assert not sim.run(swarm_with_failovers(seed), adapter="vllm").violations
 
 
+@GENERATED
 def test_the_summary_counts_the_runs_that_are_waived(tmp_path):
     histories = history_runs(12, 0)
     results = [sim.run(scenario_of(*case)) for _, case, _ in histories]
-    broken = len([result for result in results if not result.holds])
+    broken = len([result for result in results if result.violations])
     printed = summary([check(tmp_path, run) for run in histories])
     assert broken > 0
     assert f"{broken} of 12 runs broke an invariant: 0 failed, and {broken} are waived" in printed

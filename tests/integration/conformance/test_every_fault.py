@@ -63,7 +63,7 @@ def test_a_fault_fires_in_the_explorer(name):
     result = explore(name)
     assert result.unfired == []
     if name not in PROFILES:
-        assert result.holds
+        assert not result.violations
 
 
 @pytest.mark.parametrize("name", sorted(set(kinds_of("run")) - set(kinds_of("real"))))

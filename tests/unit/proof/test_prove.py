@@ -115,7 +115,6 @@ def test_a_bug_that_needs_65_ranks_is_not_proved_and_not_claimed(monkeypatch):
     monkeypatch.setitem(UPDATES, "note_drain", wraps_around)
     result = results_of(ReceiverClaim)["page-lifetime"]
     assert (result.verdict, result.counterexample) == ("not proved", ())
-    assert not result.is_warning
     assert "all_have_drained" in result.rows[-1].text
 
 
@@ -210,7 +209,6 @@ def test_a_contradictory_assumption_proves_nothing(monkeypatch):
     monkeypatch.setattr(SenderClaim, "can_happen", forbids_writes)
     results = results_of(SenderClaim).values()
     assert_nothing_is_proved(results, "Success is never reached")
-    assert not any(result.is_warning for result in results)
 
 
 def test_a_decode_that_cannot_succeed_is_refuted_and_nothing_of_it_is_proved(tmp_path):
@@ -229,11 +227,12 @@ def test_a_decode_that_cannot_succeed_is_refuted_and_nothing_of_it_is_proved(tmp
     ],
     ids=["guard-never-holds", "timer-never-runs"],
 )
-def test_a_row_that_never_fires_is_a_warning_that_can_be_required(rows, tmp_path, capsys):
+def test_a_row_that_never_fires_leaves_no_verdict(rows, tmp_path, capsys):
     path = defect_file(tmp_path, "receiver", **rows)
     with pytest.warns(UncheckedWarning, match=r"change\.toml:\d.* never fires"):
-        assert prove(defects=[path]).is_proved
-    assert main(["prove", "--defect", str(path), "--require-checked"]) == 1
+        result = prove(defects=[path])
+    assert (bool(result), result.is_proved, result.failures) == (False, False, [])
+    assert main(["prove", "--defect", str(path)]) == 4
     assert "never fires" in " ".join(capsys.readouterr().err.split())
 
 
@@ -255,13 +254,12 @@ def test_a_harmless_change_is_proved_without_a_warning(role, rows, tmp_path):
     assert main(["prove", "--defect", str(path), "--require-checked"]) == 0
 
 
-def test_a_new_property_that_is_undecided_is_only_a_warning(monkeypatch, capsys):
+def test_a_liveness_property_that_is_undecided_leaves_no_verdict(monkeypatch, capsys):
     monkeypatch.setattr(ReceiverProgressClaim, "details", lambda claim, fact: {}[fact])
-    assert main(["prove"]) == 0
+    assert main(["prove"]) == 4
     printed = capsys.readouterr()
-    assert printed.out.startswith("partly proved")
-    assert "pages-return of the receiver is not proved" in printed.err
-    assert main(["prove", "--require-checked"]) == 1
+    assert printed.out.startswith("not proved")
+    assert "receiver pages-return" in printed.err
 
 
 def test_a_safety_property_that_is_undecided_fails(monkeypatch):
@@ -294,7 +292,7 @@ def test_a_new_fact_state_or_stale_answer_is_not_overlooked():
     ],
 )
 def test_what_acts_outside_the_tables_is_never_proved(profile, obstacle, capsys):
-    assert main(["prove", "--profile", profile]) == 1
+    assert main(["prove", "--profile", profile]) == 4
     out = capsys.readouterr().out
     assert obstacle in out
     assert not any(line.strip().startswith("proved") for line in out.splitlines())

@@ -182,7 +182,7 @@ def test_the_truth_of_generated_scenarios_needs_a_call_of_the_invariant_in_one()
     def test(scenario):
         assert sim.run(scenario, invariants=invariants)
 
-    with pytest.raises(AssertionError, match="never called"):
+    with pytest.raises(AssertionError, match="checked nothing"):
         test()
 
 

@@ -108,8 +108,10 @@ def test_an_own_invariant_on_a_dictionary_fails_with_commands_that_load_both(che
 
 
 def test_an_exploration_that_hits_its_limit_does_not_pass():
-    with pytest.raises(AssertionError, match="without a verdict"):
-        assert_holds(sim.explore("one-room-small", states=20))
+    with pytest.warns(UserWarning, match="the search is incomplete"):
+        result = sim.explore("one-room-small", states=20)
+    with pytest.raises(AssertionError, match="no verdict"):
+        assert_holds(result)
 
 
 def test_a_trace_does_not_run_the_python_file_that_it_names(capsys):

@@ -52,13 +52,24 @@ LEFT_OUT = {
     ),
 }
 
+WITHOUT_VERDICT = {
+    "the rows of pages-reused-at-once",
+    "ignores waiting_timeout_s",
+    "ignores kv_lease_s",
+    "set staging_slots",
+    "`after_s`",
+    "clock_offset changes nothing",
+}
+"""Here the user's own fault, or change to the protocol, never takes effect."""
+
 
 @pytest.mark.parametrize("warning", LEFT_OUT)
 def test_a_run_names_what_it_leaves_out(warning):
     result = sim.run(LEFT_OUT[warning])
     [message] = result.untested
     assert warning in message
-    assert result.holds
+    assert not result.violations
+    assert result.holds == (warning not in WITHOUT_VERDICT)
 
 
 @pytest.mark.parametrize(
@@ -86,7 +97,7 @@ def test_a_fault_that_is_cut_short_fails_only_where_that_is_required(options, tm
     path.write_text(write(LEFT_OUT["did not last its 600 s"]))
     assert main(["run", str(path), *options]) == 0
     assert options or "for 25 s instead of 600 s" in capsys.readouterr().out
-    assert main(["run", str(path), *options, "--require-checked"]) == 1
+    assert main(["run", str(path), *options, "--require-checked"]) == 4
 
 
 @pytest.mark.parametrize(
