@@ -60,6 +60,11 @@ def test_a_healthy_wait_under_the_pull_protocol_is_no_violation(name):
     assert sim.run(name, adapter="vllm", **PULL).holds
 
 
+def test_a_pull_whose_second_rank_gets_no_pages_releases_the_lease():
+    fault = {"kind": "allocation_failure", "target": "D0/tp1", "count": 1}
+    assert sim.run(scenario({"at_s": 1}, topology={"decode": {"tp": 2}}, fault=[fault]), **PULL)
+
+
 def test_a_hang_under_the_pull_protocol_blames_no_rank():
     class SkipsDecode(RouterHooks):
         def dispatch(self, request, side):
@@ -71,6 +76,8 @@ def test_a_hang_under_the_pull_protocol_blames_no_rank():
     assert violated.text == "the client has no answer 240 s after admission"
 
 
+# The scenarios were written for the push protocol, so some of their faults and settings miss.
+@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["", "engines", "field", "small", "clock", "pairing", "pull"])
 def test_the_reference_holds_on_every_scenario_that_the_pull_protocol_can_run(folder):

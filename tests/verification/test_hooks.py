@@ -253,7 +253,8 @@ def test_hooks_that_never_ran_are_pointed_out(kvpoll, command):
 
     idle = "def preempt(self, job): pass"
     called = "def end_turn(self): pass"
-    assert printed_with(idle).count("Mine.preempt was never called") == 1
+    once_and_in_json = 1 + ("--json" in command)
+    assert printed_with(idle).count("Mine.preempt was never called") == once_and_in_json
     assert "Mine.preempt was never called" in printed_with(f"{idle}\n{called}")
     assert "kvpoll: " not in printed_with(called)
 

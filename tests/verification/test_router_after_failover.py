@@ -6,7 +6,7 @@ from tools.generated import swarm_with_failovers
 from kvpoll import sim
 
 # A swarm also draws faults that these tests do not need.
-pytestmark = pytest.mark.filterwarnings("ignore:your fault never fired")
+pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 
 
 def violations(seed, fault):

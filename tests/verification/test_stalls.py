@@ -32,8 +32,8 @@ def losing(target, message, **topology):
     return {"topology": topology, "workload": requests(), "fault": [fault], "timing": {"probes": 0}}
 
 
-GENERATED = pytest.mark.filterwarnings("ignore:your fault never fired")
-"""A generated scenario lists drawn faults as its own, and some of those miss."""
+GENERATED = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+"""A generated scenario lists drawn faults as its own, and some of those miss or are cut short."""
 
 LOST = [("D0", "Metadata"), ("P0", "WriteRequest"), ("D0", "WriteGrant"), ("P0", "Status")]
 

@@ -394,9 +394,12 @@ class PullDecode(PullWorker):
                 self._fail(reading, "lease_expired")
                 return
             reading.state = "Reading"
-            for reader in self.replica:
+            for index, reader in enumerate(self.replica):
                 pages = reader.kv.reserve(job.own, len(offer.pages))
                 if pages is None:
+                    # A rank releases its share of the lease when its read ends. These have none.
+                    for unstarted in self.replica[index:] if reading.running else ():
+                        self._release(unstarted, reading)
                     self._fail(reading, "allocation_failed")
                     return
                 reading.running += 1

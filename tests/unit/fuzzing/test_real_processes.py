@@ -272,11 +272,11 @@ def test_a_backend_may_import_its_neighbours_late(
     assert printed.format(folder=tmp_path) in "".join(capsys.readouterr())
 
 
-def test_a_replay_warns_if_it_checks_less_than_the_run_that_was_saved(tmp_path, capsys):
+def test_a_replay_has_no_verdict_if_it_checks_less_than_the_run_that_was_saved(tmp_path, capsys):
     (path := tmp_path / "case.json").write_text(
         '{"kvpoll_fuzz": 1, "case": {}, "invariants": ["S7", "L4"]}'
     )
-    assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path)]) == 0
+    assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path)]) == 4
     assert "did not check S7, unlike the saved one; add --schedulers" in capsys.readouterr().err
 
 

@@ -17,7 +17,9 @@ from kvpoll.runtime.hosting.lookups import rank_info
 def doctor(capsys, stage, *options):
     status = main(["doctor", "--peer", f"http://{stage.address}", "--json", *options])
     found = json.loads(capsys.readouterr().out)
-    assert status == (not found["healthy"])
+    has_skipped = any(step["result"] == "skipped" for step in found["steps"])
+    assert status == (1 if found["failed"] else 4 if has_skipped else 0)
+    assert found["healthy"] == (status == 0)
     return found["failed"], found["steps"][-1]["note"]
 
 
