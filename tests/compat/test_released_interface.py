@@ -34,6 +34,10 @@ INTENDED: dict[str, list[str]] = {
         *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE),
         *(f"/kvpoll.runtime.endpoint.{change}" for change in CALLED_PAGES_FREE),
     ],
+    "json_keys": [
+        "/prove/keys: tables[].properties[].is_warning is gone",
+        "/prove/keys: tables[].properties[].is_warning: boolean is gone",
+    ],
     "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
     "integration": ["/environment: KVPOLL_ON_PAGES_FREE is gone"],
 }
