@@ -4,17 +4,18 @@ formats are told apart.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from support.release_source import COMMITS, unpacked
 
 from kvpoll import sim
-from kvpoll.sim.inputs.scenario import SCENARIOS, find, load_scenario, names_available
+from kvpoll.sim.inputs.scenario import SCENARIOS, Expectation, find, load_scenario, names_available
 from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.outcomes.results import deviations
 from kvpoll.sim.outcomes.run_document import document_of
-from kvpoll.sim.simulator.run import Run
+from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -22,10 +23,21 @@ PROTOCOL = load()
 CHANGED = ["field/sglang-12779", "field/trtllm-17665"]
 """Those that today's ranks would repair."""
 
+STRICTER = ("S1", "S9", "L8", "L9", "L10", "L11", "L12")
+"""The invariants that detect more than they did in some release, whose files cannot list them."""
+
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpacked("64d13b9", tmp_path_factory.mktemp("release")) / "sim" / "scenarios"
+
+
+def upgraded(expected: Expectation, outcome: Outcome) -> Expectation:
+    """Follow the changelog: where a violation is expected, list the stricter invariants too."""
+    if not expected.violates:
+        return expected
+    added = [name for name in STRICTER if name in outcome.violations]
+    return replace(expected, violates=(*expected.violates, *added))
 
 
 def surprises(path: Path) -> list[str]:
@@ -37,7 +49,7 @@ def surprises(path: Path) -> list[str]:
     return [
         f"{path.stem}, {said.profile.name}: {each}"
         for said, outcome in found
-        for each in deviations(outcome, said)
+        for each in deviations(outcome, upgraded(said, outcome))
     ]
 
 
