@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -30,6 +30,7 @@ from kvpoll.sim.simulator.ordered import Ask, asks_of
 from kvpoll.spec.evidence.liveness import NeverHealed
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
+from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, NodeStarted, NodeStopped, Stepped
 
@@ -72,6 +73,7 @@ class Explored:
     coverage: invariant id -> the requests that it checked or exempted in some interleaving.
     selected: the invariants that were asked for by name.
     unfired: the fault kinds that never had an effect.
+    unfired_rows: the "file:line" of each row of the user's defects that no machine took.
     plan: the moves that stood for the scenario's faults.
     gaps: what the search could not represent. The invariants that depend on it are ``unjudged``.
     stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
@@ -94,6 +96,7 @@ class Explored:
     selected: tuple[str, ...] = ()
     plan: FaultPlan = field(default_factory=FaultPlan)
     gaps: tuple[Gap, ...] = ()
+    unfired_rows: Sequence[str] = ()
 
     @property
     def holds(self) -> bool:
@@ -115,9 +118,7 @@ def explore(
     """
     profile = scenario.tuned(profile)
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
-    scenario.require_plain(profile, "the explorer", has_pull=True)
-    scenario.check_topology(profile, scenario.faults)
-    _require_explorable_faults(scenario)
+    _require_explorable(scenario, profile)
     asks = _listed_requests(scenario)
     make_cluster = _cluster_class(scenario, profile)
     has_clock = scenario.timing.tick_s > 0
@@ -135,10 +136,12 @@ def explore(
         # A user's invariant may tell the causes apart that this reduction merges.
         reductions -= {"causes"}
     began = time.monotonic()
+    machines = []
 
     def search_with(chosen: frozenset[str], has_endless_retries: bool) -> Search:
         topology = scenario.topology
         cluster = make_cluster(protocol, profile, topology, asks, plan, chosen, has_endless_retries)
+        machines.append(cluster.host.machines)
         offers.add_moves(cluster)
         system = replace(cluster.system(scenario.name, add_faults), has_clock=has_clock)
         return Search(
@@ -168,6 +171,7 @@ def explore(
         selected=limits.only or (),
         plan=plan,
         gaps=tuple(gaps),
+        unfired_rows=unfired_rows(profile, {row for each in machines for row in each.fired}),
     )
     return explored if has_clock else _without_timed_waits(explored, protocol)
 
@@ -193,7 +197,9 @@ def _without_timed_waits(explored: Explored, protocol: Protocol) -> Explored:
     )
 
 
-def _require_explorable_faults(scenario: Scenario) -> None:
+def _require_explorable(scenario: Scenario, profile: Profile) -> None:
+    scenario.require_plain(profile, "the explorer", has_pull=True)
+    scenario.check_topology(profile, scenario.faults)
     for name, kind in kinds().items():
         if name in scenario.budget and "explore" not in kind.tools:
             problem = f"the explorer cannot inject {name}; remove it, or use `kvpoll run`"
@@ -205,7 +211,8 @@ def _require_explorable_faults(scenario: Scenario) -> None:
 def _listed_requests(scenario: Scenario) -> list[Ask]:
     if scenario.requests is None:
         problem = (
-            'only requests that are listed one by one can be explored: write kind = "requests"'
+            'only requests that are listed one by one can be explored: write kind = "requests", '
+            "or use `kvpoll run --seeds N`"
         )
         raise scenario.source.error(("workload", "kind"), problem)
     return asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)

@@ -28,9 +28,15 @@ CALLED_PAGES_FREE = [
 
 INTENDED: dict[str, list[str]] = {
     "python_api": [
+        "/kvpoll.proof.PropertyResult/members/is_warning is gone",
+        "/kvpoll.proof.PropertyResult: parameter is_warning is gone",
         "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
         *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE),
         *(f"/kvpoll.runtime.endpoint.{change}" for change in CALLED_PAGES_FREE),
+    ],
+    "json_keys": [
+        "/prove/keys: tables[].properties[].is_warning is gone",
+        "/prove/keys: tables[].properties[].is_warning: boolean is gone",
     ],
     "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
     "integration": ["/environment: KVPOLL_ON_PAGES_FREE is gone"],

@@ -6,6 +6,7 @@ from kvpoll import sim
 from kvpoll.sim.hooks import RouterHooks
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.source import BadInput
+from kvpoll.testing import UncheckedWarning
 
 PULL = {"profile": "reference", "values": {"transfer": "pull"}}
 
@@ -50,12 +51,18 @@ def test_the_explorer_lets_an_attempt_during_a_drain_fail_the_one_that_it_overla
         timing={"probes": 0},
         faults={"drain": 1},
     )
-    assert not sim.explore(shared, only=["L8"], depth=9, liveness=False).counterexamples
+    with pytest.warns(UncheckedWarning, match="incomplete"):
+        assert not sim.explore(shared, only=["L8"], depth=9, liveness=False).counterexamples
 
 
 @pytest.mark.parametrize("name", ["memory-late", "long-prompt", "link-cut", "dynamo-13691"])
 def test_a_healthy_wait_under_the_pull_protocol_is_no_violation(name):
     assert sim.run(name, adapter="vllm", **PULL).holds
+
+
+def test_a_pull_whose_second_rank_gets_no_pages_releases_the_lease():
+    fault = {"kind": "allocation_failure", "target": "D0/tp1", "count": 1}
+    assert sim.run(scenario({"at_s": 1}, topology={"decode": {"tp": 2}}, fault=[fault]), **PULL)
 
 
 def test_a_hang_under_the_pull_protocol_blames_no_rank():
@@ -69,6 +76,8 @@ def test_a_hang_under_the_pull_protocol_blames_no_rank():
     assert violated.text == "the client has no answer 240 s after admission"
 
 
+# The scenarios were written for the push protocol, so some of their faults and settings miss.
+@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["", "engines", "field", "small", "clock", "pairing", "pull"])
 def test_the_reference_holds_on_every_scenario_that_the_pull_protocol_can_run(folder):
@@ -126,17 +135,18 @@ def test_a_rival_does_not_excuse_the_failure_of_a_request_that_is_being_sent():
 @pytest.mark.parametrize(("after_s", "cause"), [(0.5, "client_left"), (1.5, "decode_abort")])
 def test_an_abort_is_a_cause_only_once_its_leg_has_arrived(lateness, after_s, cause):
     abort = {"target": "R", "at_s": 1, "share": 1, "random": False}
-    result = sim.run(
-        scenario(
-            {"at_s": 2, "input_tokens": 4000},
-            topology={"link_bytes_per_s": 2e7},
-            timing={"probes": 0},
-            fault=[
-                lateness | {"at_s": 1},
-                abort | {"kind": "decode_abort", "after_s": after_s},
-                abort | {"kind": "client_abort", "after_s": 6},
-            ],
-        )
+    racing = scenario(
+        {"at_s": 2, "input_tokens": 4000},
+        topology={"link_bytes_per_s": 2e7},
+        timing={"probes": 0},
+        fault=[
+            lateness | {"at_s": 1},
+            abort | {"kind": "decode_abort", "after_s": after_s},
+            abort | {"kind": "client_abort", "after_s": 6},
+        ],
     )
+    loser = "decode_abort" if cause == "client_left" else "client_abort"
+    with pytest.warns(UncheckedWarning, match=f"never fired: {loser}"):
+        result = sim.run(racing)
     assert result.outcome.causes == {cause: 1}
     assert "S9" not in broken(result)
