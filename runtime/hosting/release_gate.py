@@ -6,6 +6,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases, unlisted_receipts
+from kvpoll.spec import RELEASE
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.messages import Metadata
@@ -27,11 +28,14 @@ class ReleaseGate:
 
     def may_send(self, peer: PeerInstance, message: Metadata) -> bool:
         """Return whether prefill may get these pages. If it is too old, the request fails."""
-        release = self._release_or_ask(peer)
+        destination = message.destination
+        release = self.releases.of(peer)
+        if release == RELEASE and destination.publication:
+            return True
         if release is None:
+            self._ask(peer)
             return False
         reason = self.releases.refusal(release)
-        destination = message.destination
         is_unnumbered = not destination.publication and bool(destination.pages)
         if reason is None and is_unnumbered and self._rank.tracks_attempts:
             reason = unlisted_receipts(release)
@@ -45,13 +49,16 @@ class ReleaseGate:
 
         Decode answers that with an abort, which fails prefill's request with the same cause.
         """
+        release = self.releases.of(peer)
+        if release == RELEASE:
+            return True
         rank = self._rank
         assert isinstance(rank, Sender)
         # The Hello went to the same predecessor, and the rank only answers that it is gone.
         if message.incarnation.epoch != rank.epoch:
             return True
-        release = self._release_or_ask(peer)
         if release is None:
+            self._ask(peer)
             return False
         reason = self.releases.refusal(release)
         if reason is not None:
@@ -59,11 +66,9 @@ class ReleaseGate:
             rank.decodes.fail(peer.name, theirs, f"{WRONG_VERSION}: {reason}")
         return reason is None
 
-    def _release_or_ask(self, peer: PeerInstance) -> str | None:
-        release = self.releases.of(peer)
-        if release is None and not peer.is_replaced:
+    def _ask(self, peer: PeerInstance) -> None:
+        if not peer.is_replaced:
             self.releases.ask(peer)
-        return release
 
     def _learned(self, peer: PeerInstance) -> None:
         """Send the Metadata that has waited, or have decode repeat what was dropped."""

@@ -42,7 +42,7 @@ def untrack(values: Iterable[Any]) -> bool:
             is_plain = untrack(value) and untrack(value.values())
         elif isinstance(value, tuple) and not type(value).__dictoffset__:
             # A tuple with a ``__dict__`` is left alone, because it could later join a cycle.
-            is_plain = untrack(value)
+            is_plain = not any(map(is_tracked, value)) or untrack(value)
         else:
             is_plain = False
         if is_plain:

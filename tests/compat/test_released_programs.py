@@ -50,6 +50,8 @@ def upgraded(program: Path, folder: Path) -> Path:
         # It expected the false pass. Its invariant forbids its event, and now declares that.
         text = text.replace('needs a fence.")', 'needs a fence.", forbids_event=True)')
         text = re.sub(r"with pytest\.\w+\(\w+\):\n +", "", text)
+    if program.name == "sglang-35837.toml":  # O2 detects more.
+        text = text.replace('follows = ["L4", "L8"]', 'follows = ["L4", "L8", "O2"]')
     copy = folder / program.name
     copy.write_text(text, encoding="utf-8")
     return copy
@@ -81,9 +83,9 @@ def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("scenario", sorted(PROGRAMS.glob("hooks/*.toml")), ids=name_of)
-def test_released_hooks_reproduce_their_race(scenario: Path) -> None:
+def test_released_hooks_reproduce_their_race(scenario: Path, tmp_path: Path) -> None:
     hooks = scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
-    assert run_json("reproduce", str(scenario), "--hooks", str(hooks))[0] == 0
+    assert run_json("reproduce", str(upgraded(scenario, tmp_path)), "--hooks", str(hooks))[0] == 0
 
 
 def test_a_project_that_uses_the_pytest_plugin_passes(tmp_path: Path) -> None:

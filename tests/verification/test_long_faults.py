@@ -119,6 +119,8 @@ def test_pages_wait_for_their_fence_only_while_an_older_request_needs_the_genera
     assert 61 < play().outcome.violations["R1"].t < 85
 
 
+# The swarm lists its drawn faults as the scenario's own, and some of those miss.
+@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.parametrize("seed", [500308, 500978])
 def test_pages_that_a_replaced_prefill_could_write_wait_for_their_fence_too(seed):
     result = sim.run(wide_swarm.mixed(seed))

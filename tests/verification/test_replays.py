@@ -45,7 +45,8 @@ def test_paths_that_break_nothing_replay_too(name, monkeypatch):
     for state in random.Random(0).sample(range(count // 2, count), 80):
         path = Broken("S1", Remark(""), searches[0].path_to(state))
         ordered = counterexample.ordered(explored, path, as_explored=True)
-        Run(protocol, ordered, explored.profile)()
+        # A step that the simulator cannot take raises.
+        assert not Run(protocol, ordered, explored.profile)().violations
 
 
 @pytest.mark.slow
