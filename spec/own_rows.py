@@ -11,10 +11,10 @@ from kvpoll.spec.rows import Row
 def own_rows(profile: Profile, table: str) -> Iterator[Row]:
     """Yield the rows that the user's defects add, but not those that only complete a table."""
     role = profile.roles[table]
-    in_effect = {row for cell in role.cells.values() for row in cell}
     for defect in profile.defects:
         if defect.is_shipped or table not in defect.lines:
             continue
+        in_effect = {row for cell in role.cells.values() for row in cell}
         new_states, new_leases = defect.more[table]
         for _, line in defect.lines[table]:
             # A file must say what a new state does with each fact, and every lease with a new one.

@@ -14,6 +14,7 @@ import random
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -307,7 +308,7 @@ def find(name: str) -> Path:
     path = Path(name)
     if is_toml(name) or path.is_file():
         return path
-    bundled = {file.stem: file for file in SCENARIOS.rglob("*.toml")}
+    bundled = _bundled()
     dashed = name.replace("#", "-")
     if dashed in bundled:
         return bundled[dashed]
@@ -317,6 +318,12 @@ def find(name: str) -> Path:
     if len(candidates) > 1:
         raise BadInput(f"{name!r} may be {' or '.join(candidates)}; give one of these names")
     return bundled[candidates[0]]
+
+
+@cache
+def _bundled() -> dict[str, Path]:
+    """Return the bundled scenarios by name. Listing them takes a twentieth of a short run."""
+    return {file.stem: file for file in SCENARIOS.rglob("*.toml")}
 
 
 def names_available(kind: str = "") -> list[str]:

@@ -195,9 +195,11 @@ class Cluster:
                     )
         self.world.after(OVERDUE_CHECK_S, self.look_for_overdue)
 
-    def survey(self) -> None:
+    def survey(self, *, only_running: bool = False) -> None:
         """Trace the health and tables of every node of an idle cluster, for the leak checks."""
         for engine in self.engines():
+            if only_running and not engine.up:
+                continue
             engine.report_health()
             for worker in engine.workers.values():
                 self.world.emit(worker.survey())

@@ -396,7 +396,8 @@ class Run:
                 ) from None
         world.release()
         _wait_until_quiet(world, scenario.timing, functools.partial(self._advance, world))
-        cluster.survey()
+        # An order may end while an engine is dead, and nothing restarts it.
+        cluster.survey(only_running=True)
         world.watch.finish(world.now)
 
     def _advance(self, world: World, until_s: float) -> None:
