@@ -161,7 +161,7 @@ def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
     Path("test_found.py").write_text(FOUND)
     Path("pyproject.toml").write_text(
         re.search(r"```toml\n(.*?)```", MANUAL, re.DOTALL)[1].replace(
-            "tests/my_invariants", "test_manual_2"
+            "tests/my_invariants", "test_manual_3"
         )
     )
     race = sim.find("sglang-24772").read_text()
@@ -192,7 +192,7 @@ def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
     ], out
     assert (
         out.count("PASSED scenarios/race.toml::") == race.count("[[expect]]")
-        and out.count("PASSED test_manual") == 3
+        and out.count("PASSED test_manual") == 4
     )
     assert len(list(Path(".kvpoll").glob("scenario-*"))) == 2, (
         "only Hypothesis's smallest example is saved and shrunk"
