@@ -70,7 +70,7 @@ def test_the_requests_that_a_late_write_corrupts_are_named(model, tmp_path):
     async def corrupt(pair):
         expected = await answers(pair, 8004)
         (tmp_path / "hold").touch()
-        stalled = asyncio.create_task(pair.answer(prompt(120, "stalled"), 4, 9001, rid="stalled"))
+        stalled = asyncio.create_task(pair.answer(prompt(250, "stalled"), 4, 9001, rid="stalled"))
         await until((tmp_path / "held").exists)
         await pair.abort("decode", "stalled")
         await asyncio.gather(stalled, return_exceptions=True)
@@ -85,7 +85,7 @@ def test_the_requests_that_a_late_write_corrupts_are_named(model, tmp_path):
             name for name, right, answer in compared if pair.tokens(right) != pair.tokens(answer)
         ]
 
-    # In a small pool, the freed pages are soon used again.
+    # The stalled prompt takes 16 of 30 pages, so the others' 16 cannot avoid them.
     flags = {"decode": ["--max-total-tokens", "480", "--num-reserved-decode-tokens", "48"]}
     with stock_pair(model, tmp_path, variables={RELEASE_TIMEOUT: "2"}, arguments=flags) as pair:
         corrupted = asyncio.run(corrupt(pair))
