@@ -19,8 +19,6 @@ Names are imported on first use, because real rank processes import ``kvpoll.sim
 need no simulator.
 """
 
-import sys
-from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from kvpoll.lazy import import_lazily
@@ -52,18 +50,6 @@ _HOMES = {
     **dict.fromkeys(("Outcome", "Run"), "simulator.run"),
     **dict.fromkeys(("Scenario", "find", "load_scenario", "names_available"), "inputs.scenario"),
 }
-_ALSO_MODULES = ("run", "shrink")
-
-
-class _Package(ModuleType):
-    """Keeps the import of the modules ``run`` and ``shrink`` from replacing the functions of the
-    same names.
-    """
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        if not (name in _ALSO_MODULES and isinstance(value, ModuleType)):
-            super().__setattr__(name, value)
-
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelled name
 
@@ -71,16 +57,8 @@ if not TYPE_CHECKING:  # a type checker would accept every misspelled name
         if name not in _HOMES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         found = globals()[name] = getattr(import_lazily(f"{__name__}.{_HOMES[name]}"), name)
-        if name in _ALSO_MODULES:  # released programs may write kvpoll.sim.run.Run
-            module = vars(import_lazily(f"{__name__}.{name}"))
-            vars(found).update(
-                {key: value for key, value in module.items() if not key.startswith("_")}
-            )
         return found
 
 
 def __dir__() -> list[str]:
     return sorted({*globals(), *__all__})
-
-
-sys.modules[__name__].__class__ = _Package

@@ -21,7 +21,7 @@ import time
 import warnings
 from collections.abc import Callable, Coroutine, Sequence
 from operator import index
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self
 
 from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.handle import Handled
@@ -622,14 +622,3 @@ def _as_int(number: Any) -> int:
         return index(number)
     except TypeError:
         return -1
-
-
-if not TYPE_CHECKING:  # A type checker would accept every misspelled name.
-
-    def __getattr__(name: str) -> object:
-        """Find the subclasses, which releases up to 0.5.0 defined in this module."""
-        if name == "__path__":  # Every `from ... import` asks for it.
-            raise AttributeError(name)
-        from kvpoll.moved import forward
-
-        return forward(__name__)(name)

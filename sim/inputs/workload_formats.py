@@ -9,7 +9,6 @@ import re
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from kvpoll.moved import forward
 from kvpoll.sim.inputs.workload_rows import normalized
 from kvpoll.spec.source import BadInput
 
@@ -170,6 +169,3 @@ def named_format(fields: str) -> Format:
         unit=last_word if last_word in TIME_UNITS else None,
         prefixes=tuple(prefixes),
     )
-
-
-__getattr__ = forward(__name__)

@@ -17,7 +17,6 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import NamedTuple
 
-from kvpoll.moved import forward
 from kvpoll.sim.logs import consequences
 from kvpoll.sim.logs.candidates import Candidate, rank_races
 from kvpoll.sim.logs.errors import Form
@@ -222,6 +221,3 @@ def _without_noise(groups: list[Group], firsts: list[Sighting], has_guess: bool)
 def _is_unknown_fatal(sighting: Sighting) -> bool:
     """Return whether an exception with no known message has ended a process."""
     return sighting.error.form == "fatal" and not sighting.names
-
-
-__getattr__ = forward(__name__)

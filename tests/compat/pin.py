@@ -295,9 +295,8 @@ def copy_findings() -> list[dict[str, Any]]:
     """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports
     for it.
     """
-    from kvpoll.testing.fuzzing.finding import read_case
-
-    from kvpoll.testing.fuzzing.case import describe
+    from kvpoll.fuzzing.case import describe
+    from kvpoll.fuzzing.findings.finding import read_case
 
     for name in FINDINGS:
         recorded = SOURCE / "reports" / "results" / f"{name}.jsonl"
@@ -320,7 +319,7 @@ def copy_findings() -> list[dict[str, Any]]:
 
 def list_known() -> list[dict[str, Any]]:
     """Files of known findings. Returns how many causes the release reads from each."""
-    from kvpoll.testing.fuzzing.causes import read_known
+    from kvpoll.fuzzing.findings.known import read_known
 
     return [
         {"file": path.name, "causes": len(read_known(path))}
@@ -330,7 +329,7 @@ def list_known() -> list[dict[str, Any]]:
 
 def list_corpora() -> list[dict[str, Any]]:
     """Corpora of the fuzzer. Returns how many cases the release reads from each."""
-    from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus
+    from kvpoll.fuzzing.guidance.corpus_file import load_corpus
 
     return [
         {"file": path.name, "cases": len(load_corpus(path).cases)}

@@ -37,12 +37,10 @@ Json = dict[str, Any]
 PUBLIC = {
     "kvpoll": "__version__",
     "kvpoll.cli": "main",
-    "kvpoll.engines.sglang_plugin": "register",
     "kvpoll.judge": "*",
     "kvpoll.proof": "*",
     "kvpoll.reports": "*",
     "kvpoll.runtime": "*",
-    "kvpoll.runtime.endpoint": "*",
     "kvpoll.runtime.logs": "to_json stop",
     "kvpoll.runtime.transports": "NAMES Properties make allocate",
     "kvpoll.runtime.transports.interface": "Caps Copies Death Progress Region Tag Transport TransportError Wake",
@@ -58,18 +56,14 @@ PUBLIC = {
     "kvpoll.statemachine.agreement": "Decision Report decide_bootstrap decide_transfer free_in_group merge_by_request",
     "kvpoll.statemachine.view": "as_transitions",
     "kvpoll.testing": "*",
-    "kvpoll.testing.fuzzing.api": """
+    "kvpoll.fuzzing.api": """
         fuzz replay schedulers_over without_schedulers vllm_connector Case Finding Report configured Connector Cache
         Proxy Call Site Port Transfer OwnEngine Server Memory EngineCluster Job Node Topology
     """,
-    "kvpoll.testing.fuzzing.case": "Abort Case Engine Fault Request Topology Wait",
+    "kvpoll.fuzzing.case": "Abort Case Engine Fault Request Topology Wait",
     "kvpoll.testing.strategies": "*",
 }
 """Public names by module; "*" stands for the module's `__all__`."""
-
-# The fuzzer is public under both of its names.
-PUBLIC["kvpoll.fuzzing.api"] = PUBLIC["kvpoll.testing.fuzzing.api"]
-PUBLIC["kvpoll.fuzzing.case"] = PUBLIC["kvpoll.testing.fuzzing.case"]
 
 INTERNAL = {
     "Endpoint": "contained do do_later dp_attention freed note_dropped note_missing_digest over pace polled "
@@ -399,7 +393,7 @@ def scenario_keys() -> Json:
     bundled scenarios.
     """
     from kvpoll import sim
-    from kvpoll.sim.scenario import WORKLOADS
+    from kvpoll.sim.inputs.scenario import WORKLOADS
     from kvpoll.spec.protocol import load
     from kvpoll.spec.source import Source
 
@@ -421,7 +415,8 @@ def scenario_keys() -> Json:
 
 
 def integration() -> Json:
-    from kvpoll.engines import options, sglang_plugin
+    from kvpoll.engines import options
+    from kvpoll.engines.sglang import plugin as sglang_plugin
     from kvpoll.runtime import transports
 
     package = Path(kvpoll.__file__).parent
@@ -570,7 +565,7 @@ def _admin_routes(endpoint: Any) -> Json:
     """What the option `metrics_port` serves. No page waits for the peer that is declared dead,
     hence its 404.
     """
-    from kvpoll.runtime.admin import Admin
+    from kvpoll.runtime.operations.admin import Admin
 
     found, bodies = (
         {},

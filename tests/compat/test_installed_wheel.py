@@ -88,6 +88,8 @@ def released_names() -> str:
     names = json.loads(pinned.read_text(encoding="utf-8"))["python_api"]
     lines = []
     for number, (name, found) in enumerate(sorted(names.items())):
+        if f"/{name} is gone" in GONE:
+            continue
         module, _, last = name.rpartition(".")
         lines += [
             f"from {module} import {last} as name_{number}",

@@ -15,12 +15,12 @@ from typing import Any
 
 import msgspec
 import pytest
-from kvpoll.testing.fuzzing.causes import add_known, read_known
-from kvpoll.testing.fuzzing.finding import read_case
-from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from snapshot import run_json
 from support.release_source import COMMITS, LAST_COMMIT
 
+from kvpoll.fuzzing.findings.finding import read_case
+from kvpoll.fuzzing.findings.known import add_known, read_known
+from kvpoll.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from kvpoll.judge.watched.files import Source, read_header
 from kvpoll.sim import load_scenario
 from kvpoll.spec import source

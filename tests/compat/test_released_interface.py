@@ -12,6 +12,9 @@ from support.markers import quick
 from support.release_source import LAST_COMMIT
 
 HERE = Path(__file__).parent
+PINNED = json.loads((HERE / LAST_COMMIT / "interface.json").read_text(encoding="utf-8"))
+
+OLD_PATHS = ("kvpoll.engines.sglang_plugin.", "kvpoll.runtime.endpoint.", "kvpoll.testing.fuzzing.")
 
 CALLED_PAGES_FREE = [
     "DecodeEndpoint/members/admit: parameter on_pages_free is gone",
@@ -32,7 +35,7 @@ INTENDED: dict[str, list[str]] = {
         "/kvpoll.proof.PropertyResult: parameter is_warning is gone",
         "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
         *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE),
-        *(f"/kvpoll.runtime.endpoint.{change}" for change in CALLED_PAGES_FREE),
+        *(f"/{name} is gone" for name in PINNED["python_api"] if name.startswith(OLD_PATHS)),
     ],
     "json_keys": [
         "/prove/keys: tables[].properties[].is_warning is gone",
@@ -58,10 +61,9 @@ def test_nothing_released_is_gone_or_changed(
     part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    pinned = json.loads((HERE / LAST_COMMIT / "interface.json").read_text(encoding="utf-8"))
-    assert pinned.keys() <= PARTS.keys()
+    assert PINNED.keys() <= PARTS.keys()
     today = PARTS[part]()
-    found = breaks(pinned[part], today) if part in pinned else []
+    found = breaks(PINNED[part], today) if part in PINNED else []
     assert sorted(found) == sorted(INTENDED.get(part, [])), "\n".join(found)
 
 

@@ -4,9 +4,8 @@ other line is.
 
 import kvpoll
 from kvpoll import sim, testing
-from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, RankGroup, Settings, logs
+from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint, RankGroup, Settings, Transfer, logs
 from kvpoll.runtime import DecodeEndpont as Misspelled  # attr-defined
-from kvpoll.runtime.endpoint import Transfer
 
 
 async def engine(settings: Settings, any_transfer: Transfer) -> None:

@@ -11,13 +11,15 @@ import pytest
 from support import processes
 from support.waiting import until
 
-from kvpoll.runtime.transports.shm import Hello, ShmTransport, allocate, as_array
+from kvpoll.runtime.transports.shm import ShmTransport, allocate, as_array
+from kvpoll.runtime.transports.writing.descriptors import Hello
 
 WRITER = """
     import os, sys, time
     import numpy as np
     from kvpoll.runtime.transports.interface import Copies, Tag
-    from kvpoll.runtime.transports.shm import Hello, ShmTransport, allocate
+    from kvpoll.runtime.transports.shm import ShmTransport, allocate
+    from kvpoll.runtime.transports.writing.descriptors import Hello
     from kvpoll.spec.vocabulary import Incarnation
 
     made = ShmTransport("prefill0", 1, lambda: None, lambda *instance: None)

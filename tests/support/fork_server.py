@@ -37,7 +37,7 @@ PRELOAD = [
     "kvpoll.commands.verbs",
     "kvpoll.commands.run",
     "kvpoll.commands.serve",
-    "kvpoll.runtime.endpoint",
+    "kvpoll.runtime.api.endpoint",
     "kvpoll.runtime.transports.shm",
     "kvpoll.runtime.transports.tcp",
     "kvpoll.harness.cluster.preload",

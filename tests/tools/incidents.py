@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any
 
 from kvpoll.commands.engine import serving, stage
-from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.incident_result import Result
+from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput

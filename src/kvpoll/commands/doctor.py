@@ -16,7 +16,6 @@ from kvpoll.commands.screen import Screen
 from kvpoll.commands.status import exit_status
 from kvpoll.harness.peer_check import PeerCheck
 from kvpoll.harness.transport_check import try_one
-from kvpoll.moved import forward
 from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.runtime.transports import installed_names
 from kvpoll.runtime.transports.agents import setup_checks
@@ -166,6 +165,3 @@ def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
         if failed or conclusion:
             screen.conclude(failed or "", "no step failed")
     return exit_status(conclusion, screen)
-
-
-__getattr__ = forward(__name__)

@@ -21,7 +21,6 @@ from kvpoll.harness.engine_run import check, pair_class, serving, stage
 from kvpoll.harness.incident import SIDES
 from kvpoll.harness.incident_result import LOOKS_S, Answer, Result
 from kvpoll.harness.signals import handling_signals
-from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.outcomes.doubts import NO_REQUEST
@@ -170,6 +169,3 @@ def _show_held(result: Result, screen: Screen) -> None:
         cells = ["no answer" if tokens is None else f"{tokens:,}" for tokens in held]
         rows.append([SIDES[name], *cells])
     screen.table(["KV tokens held after the last response", *times], rows, right=times)
-
-
-__getattr__ = forward(__name__)

@@ -26,7 +26,6 @@ from kvpoll.harness.cluster.channel import pages_by_state
 from kvpoll.harness.cluster.launcher import Launcher, Member
 from kvpoll.harness.cluster_metrics import ClusterMetrics
 from kvpoll.harness.supervised import Supervised
-from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.outcomes.results import as_object
 from kvpoll.sim.outcomes.run_checks import conclude_run
@@ -229,6 +228,3 @@ def as_svg(picture: RenderableType) -> str:
     console.print(picture)
     drawn = console.export_svg(title="kvpoll up", unique_id="kvpoll-up")
     return re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL)
-
-
-__getattr__ = forward(__name__)

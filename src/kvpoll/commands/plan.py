@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from dataclasses import fields
 
-from kvpoll.moved import forward
 from kvpoll.sim.campaigns.plan import Plan, Prepared
 
 
@@ -24,6 +23,3 @@ def doubts(prepared: Prepared) -> list[str]:
     if workload is not None and workload.is_unit_doubtful:
         warnings.append(f"{workload.path}: {workload.unit_note}")
     return warnings
-
-
-__getattr__ = forward(__name__)

@@ -30,7 +30,6 @@ from kvpoll.commands.screen import (
 )
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_causes, show_reason, show_violations
-from kvpoll.moved import forward
 from kvpoll.sim.campaigns.causes import find_causes
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.races import Row, choose, race_names
@@ -308,6 +307,3 @@ def _repeat_command(arguments: argparse.Namespace) -> str:
         arguments, "names", "all", "profile", "hooks", "real", "speed", "transport", "seed"
     )
     return shlex.join(["kvpoll", "reproduce", *given])
-
-
-__getattr__ = forward(__name__)

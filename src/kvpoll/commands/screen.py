@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
-from kvpoll.moved import forward
 from kvpoll.spec.conclusion import Status
 
 if TYPE_CHECKING:
@@ -248,6 +247,3 @@ def seconds(value: float | None) -> str:
 def plural(number: int, noun: str) -> str:
     """Format a count with its noun, as in "1 seed" or "2 seeds"."""
     return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"
-
-
-__getattr__ = forward(__name__)

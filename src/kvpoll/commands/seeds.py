@@ -13,7 +13,6 @@ from kvpoll.commands.screen import DEFECT, INTERRUPTED, Screen, plural, seconds
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_checked
 from kvpoll.compat.stores import open_released_store
-from kvpoll.moved import forward
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
 from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.ray_campaign import played_on_ray
@@ -210,6 +209,3 @@ def _show_rows(rows: list[Record], screen: Screen) -> None:
     ]
     screen.say()
     screen.table(columns, cells, right=columns[1:4], line="repeat" if "repeat" in columns else None)
-
-
-__getattr__ = forward(__name__)

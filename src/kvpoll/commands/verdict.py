@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from kvpoll.commands.screen import Screen, plural, seconds
-from kvpoll.moved import forward
 from kvpoll.sim.campaigns.causes import Cause
 from kvpoll.sim.outcomes.cause_text import describe
 from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
@@ -142,6 +141,3 @@ def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen
         screen.table(["first cause of failure", "requests"], rows, right=["requests"])
     figures = [f"{name} {seconds(value)}" for name, value in percentiles(ttft_s).items()]
     screen.say(f"time to first token: {', '.join(figures)}")
-
-
-__getattr__ = forward(__name__)

@@ -28,7 +28,6 @@ from kvpoll.harness.cluster.injection import Faults
 from kvpoll.harness.incident_result import LEFT, LOOKS_S, RIGHT, SERVED, TIE, WRONG, Answer, Result
 from kvpoll.harness.servers.bootstrap import BootstrapControl
 from kvpoll.harness.servers.server import Pair, Refused, Server, Tokens, prompt
-from kvpoll.moved import forward
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
@@ -555,6 +554,3 @@ class Incident:
 
     async def _held(self, server: Server) -> int | None:
         return await asyncio.to_thread(server.held)
-
-
-__getattr__ = forward(__name__)

@@ -16,22 +16,9 @@ Read in this order:
 * ``watched`` checks the recordings of a stock engine, whose ranks share no clock.
 """
 
-import sys
-from types import ModuleType
-
 from kvpoll.judge.merged import Traces
 from kvpoll.judge.rooms import Finding
 from kvpoll.judge.trace import Trace
 from kvpoll.judge.verdict import Broken, Verdict, judge
-from kvpoll.spec import invariants
 
 __all__ = ["Broken", "Finding", "Trace", "Traces", "Verdict", "judge"]
-
-
-class _Callable(ModuleType):
-    """In the first release, ``kvpoll.judge`` was the function that checks a list of events."""
-
-    __call__ = staticmethod(invariants.judge)
-
-
-sys.modules[__name__].__class__ = _Callable

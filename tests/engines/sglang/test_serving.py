@@ -25,13 +25,13 @@ from support.markers import in_ci
 from support.waiting import until
 
 from kvpoll.commands.engine import stage
-from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.incident_result import Result
 from kvpoll.harness.servers.model import ROUNDING, shortfall
 from kvpoll.harness.servers.server import ANSWER_S, Rejected, prompt, running
 from kvpoll.harness.servers.sglang import SGLangPair as Pair
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpoint, Settings
+from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.spec.protocol import load
 
 COUNT = 16

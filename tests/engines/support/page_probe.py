@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from kvpoll.staging.servers.server import DELAY  # The last release has only this path.
 
+from kvpoll.harness.servers.server import DELAY
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.pools.page_list import page_list

@@ -19,11 +19,11 @@ from engines.support.asking import alone, answered, counting, is_free
 from engines.support.page_bytes import SEEN, compare_pages
 
 from kvpoll.commands.engine import stage
-from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.incident_result import RIGHT, Result
 from kvpoll.harness.servers.model import make
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.vllm import VLLMPair as Pair
+from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 

@@ -31,11 +31,11 @@ def log_calls(owner, name, line):
 
 def install_sglang():
     import torch
-
-    # The released path, as this also runs with the last release.
-    from kvpoll.staging.servers.cpu_kernels import ignore_pinning
     from sglang.srt.mem_cache import l2_transfer
     from sglang.srt.mem_cache.pool_host import common, mha
+
+    # The released path, as this also runs with the last release.
+    from kvpoll.harness.servers.cpu_kernels import ignore_pinning
 
     def copy(src_layers, dst_layers, src_indices, dst_indices, page_size):
         for source, target in zip(src_layers, dst_layers, strict=True):

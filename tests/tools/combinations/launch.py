@@ -1,7 +1,4 @@
-"""The main functions of the servers: the engine's own command, with what it needs on a CPU.
-
-They also run with the last release, so they import the harness by its name there, ``kvpoll.staging``.
-"""
+"""The main functions of the servers: the engine's own command, with what it needs on a CPU."""
 
 import functools
 import os
@@ -32,7 +29,7 @@ def prepare():
 
 def sglang(arguments, mistake):
     prepare()
-    from kvpoll.staging.servers.sglang import serve
+    from kvpoll.harness.servers.sglang import serve
 
     if "--hicache-io-backend" in arguments:
         host_caches.install_sglang()
@@ -54,7 +51,7 @@ def slow_down_polling():
 
 def vllm(arguments):
     prepare()
-    from kvpoll.staging.servers.vllm import serve
+    from kvpoll.harness.servers.vllm import serve
 
     # isort: split
     from vllm.entrypoints.launchers.api_server import entry

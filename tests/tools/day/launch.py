@@ -1,5 +1,5 @@
 """The main functions of the servers. They also run with the kvpoll of the last release, and log
-which one they have. That is why they import the harness by its released name, ``kvpoll.staging``.
+which one they have.
 """
 
 SUPERVISED = "--data-parallel-multi-port-external-lb"
@@ -13,15 +13,15 @@ def log_version():
 
 def sglang(arguments, mistake):
     log_version()
-    from kvpoll.staging.servers.sglang import serve
+    from kvpoll.harness.servers.sglang import serve
 
     serve(arguments, mistake)
 
 
 def vllm(arguments):
     log_version()
-    from kvpoll.staging.servers import vllm as harness
-    from kvpoll.staging.servers.server import delayed
+    from kvpoll.harness.servers import vllm as harness
+    from kvpoll.harness.servers.server import delayed
 
     # isort: split
     from vllm import ModelRegistry

@@ -22,10 +22,10 @@ import kvpoll
 from kvpoll.cli import main
 from kvpoll.commands import demo
 from kvpoll.commands.list import SECTIONS
-from kvpoll.commands.verdict import percentile
 from kvpoll.sim.campaigns.plan import MAIN, Plan
 from kvpoll.sim.inputs.faults import kinds, table
 from kvpoll.sim.inputs.scenario import find
+from kvpoll.sim.outcomes.results import percentile
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.trace import read_trace
 

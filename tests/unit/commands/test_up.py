@@ -11,9 +11,10 @@ import pytest
 
 from kvpoll.cli import main
 from kvpoll.commands import up, verbs
-from kvpoll.commands.plan import plan_of, prepare
+from kvpoll.commands.plan import plan_of
 from kvpoll.commands.real import real_run_of
 from kvpoll.harness.cluster.child import Child
+from kvpoll.sim.campaigns.plan import prepare
 
 
 @pytest.fixture(autouse=True)

@@ -33,10 +33,10 @@ from kvpoll.reports import (
     gauge_series,
     pick_focus,
     story,
-    style,
     warp,
     wilson,
 )
+from kvpoll.reports.drawing import style
 from kvpoll.reports.drawing.reading import Arrow, Bar, arrows, axes_of, findings, lane_order, lanes
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation

@@ -77,13 +77,10 @@ from {package} import {name}
 @pytest.mark.parametrize(
     ("package", "name", "module"),
     [
-        ("kvpoll", "Machines", "kvpoll.statemachine"),
         ("kvpoll.runtime", "Sizes", "kvpoll.statemachine.mapping"),
-        ("kvpoll.runtime.bootstrap", "Caller", "kvpoll.runtime.bootstrap.client"),
         ("kvpoll.sim", "Scenario", "kvpoll.sim.inputs.scenario"),
         ("kvpoll.reports", "Story", "kvpoll.reports.drawing.reading"),
         ("kvpoll.testing", "invariant", "kvpoll.sim.inputs.own_invariants"),
-        ("kvpoll.runtime.embedded", "SenderRank", "kvpoll.statemachine.prefill.sender"),
     ],
 )
 def test_a_failed_lazy_import_shows_its_cause(package: str, name: str, module: str) -> None:

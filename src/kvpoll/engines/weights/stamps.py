@@ -49,7 +49,6 @@ from kvpoll.engines.weights.digests import (
     forms_of,
     split_parts,
 )
-from kvpoll.moved import forward
 from kvpoll.runtime.pools.aux_row import Stamp, lacks_stamps
 
 if TYPE_CHECKING:
@@ -461,6 +460,3 @@ def has_prompt(stamp: bytes | None, adapter: Adapter | None) -> bool:
     if prefill is None or adapter is None or not prefill.prompt:
         return False
     return prefill.prompt == adapter.prompt[:ADAPTER_DIGEST_BYTES]
-
-
-__getattr__ = forward(__name__)

@@ -33,7 +33,6 @@ from kvpoll.fuzzing.findings.symptoms import (
     symptoms,
 )
 from kvpoll.fuzzing.playing.player import Run
-from kvpoll.moved import forward
 from kvpoll.spec import trace
 from kvpoll.spec.evidence import liveness, safety
 from kvpoll.spec.trace import Violated
@@ -432,6 +431,3 @@ def _served_rooms(run: Run) -> set[int]:
         elif isinstance(event, trace.Resulted | trace.GivenUp):
             disturbed.add(event.pair[0])
     return served - disturbed
-
-
-__getattr__ = forward(__name__)

@@ -108,17 +108,12 @@ def run_python(arguments: list[str]) -> None:
 
 
 def _code_that_calls(main: Main, more: Sequence[str]) -> str:
-    """Write a program for ``python -c``.
-
-    It runs this release's ``plain_cpu`` by path, as earlier ones have none.
-    """
+    """Write a program for ``python -c``."""
     plain_cpu = str(Path(__file__).with_name("plain_cpu.py"))
-    # Every release knows the harness by this name: the earlier ones know no other.
-    module = main.__module__.replace("kvpoll.harness.", "kvpoll.staging.")
     statements = [
         "import runpy, sys",
         f"runpy.run_path({plain_cpu!r})",
-        f"from {module} import {main.__name__} as main",
+        f"from {main.__module__} import {main.__name__} as main",
         f"main(sys.argv[1:], *{more!r})",
     ]
     return "; ".join(statements)

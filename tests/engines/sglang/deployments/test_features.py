@@ -18,11 +18,11 @@ from engines.support.asking import answered
 from engines.support.deployments import COUNT, PROMPTS, Models, served
 from support.waiting import until
 
-from kvpoll.commands.plan import Plan, prepare
 from kvpoll.harness.engine_run import serving, stage
 from kvpoll.harness.incident_result import Result
 from kvpoll.harness.servers.server import prompt, running
 from kvpoll.harness.servers.sglang import SGLang, SGLangPair
+from kvpoll.sim.campaigns.plan import Plan, prepare
 
 TP2, PP2, DP2 = (["--" + name + "-size", "2"] for name in ("tp", "pp", "dp"))
 NODES = [*TP2, "--nnodes", "2"]

@@ -6,7 +6,7 @@ this imports the harness by its name there.
 
 from importlib import import_module
 
-import kvpoll.staging.servers.sglang  # noqa: F401
+import kvpoll.harness.servers.sglang  # noqa: F401
 
 app = import_module("sglang.srt.entrypoints.http_server").app
 app.add_api_route("/own", lambda: "own")

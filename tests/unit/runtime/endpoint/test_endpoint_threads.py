@@ -33,17 +33,14 @@ from kvpoll.runtime import (
     PrefillTransfer,
     Settings,
     TransferError,
-    endpoint,
-    health,
-    loop,
-    rank_client,
-    transfer,
 )
-from kvpoll.runtime.api import rank_endpoint
+from kvpoll.runtime.api import endpoint, rank_client, rank_endpoint, transfer
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.control.messages import Envelope, Ping, Pong
+from kvpoll.runtime.hosting import loop
+from kvpoll.runtime.observability import health
 
 if "THREAD_SEEDS" in os.environ:
     SEEDS = [*range(*map(int, os.environ["THREAD_SEEDS"].split(":")))]

@@ -18,8 +18,7 @@ from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.manual_clock import ManualClock
 from support.waiting import until
 
-from kvpoll.runtime import KVPoll
-from kvpoll.runtime.system import logs
+from kvpoll.runtime import KVPoll, logs
 from kvpoll.spec.trace import read_trace
 
 # -- logs

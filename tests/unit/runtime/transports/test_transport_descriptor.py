@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvpoll.runtime.transports.interface import TransportError
-from kvpoll.runtime.transports.shm import Descriptor as ShmDescriptor
+from kvpoll.runtime.transports.shm.wire import Descriptor as ShmDescriptor
 from kvpoll.runtime.transports.tcp.wire import Descriptor as TcpDescriptor
 from kvpoll.runtime.transports.writing import descriptors as descriptor
 from kvpoll.runtime.transports.writing.descriptors import Body, Sizes

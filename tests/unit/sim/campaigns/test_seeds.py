@@ -22,8 +22,8 @@ import pytest
 from support import processes
 
 from kvpoll.cli import main
-from kvpoll.commands.plan import Plan, Prepared, prepare, simulator_digest
 from kvpoll.commands.seeds import summary
+from kvpoll.sim.campaigns.plan import Plan, Prepared, prepare, simulator_digest
 from kvpoll.sim.campaigns.swarm import draw_swarm
 
 HOUSE = Path(__file__).resolve().parents[4]
