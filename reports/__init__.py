@@ -31,9 +31,10 @@ if TYPE_CHECKING:
         gauge_series,
         wilson,
     )
-    from kvpoll.reports.drawing.reading import Story, bars, pick_focus, story
+    from kvpoll.reports.drawing.reading import Story, bars, story
     from kvpoll.reports.drawing.spacetime import ExtraRow, Panel, draw
     from kvpoll.reports.drawing.style import Warp, warp
+    from kvpoll.reports.drawing.timeline import pick_focus
 
 __all__ = [
     "ExtraRow",

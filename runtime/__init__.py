@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
     from kvpoll.runtime.api.rank_group import GroupEvent, RankGroup
     from kvpoll.runtime.api.settings import Settings
-    from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
+    from kvpoll.runtime.api.transfer import Transfer
+    from kvpoll.runtime.api.transfer_state import KVPoll, TransferError
     from kvpoll.runtime.bootstrap.server import BootstrapServer
     from kvpoll.runtime.observability.health import Health
     from kvpoll.runtime.pools.aux_row import AuxRow, Stamp

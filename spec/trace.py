@@ -28,9 +28,6 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
 from kvpoll.spec.vocabulary import Incarnation
 
-TraceError = BadInput
-"""The first release gave the errors of this module this name."""
-
 WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
 WITH_CALLS: Final = 5

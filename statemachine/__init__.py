@@ -6,7 +6,8 @@ I/O either, and ask their host for those. ``scheduling`` and ``hosting`` hold th
 engine's scheduler and a rank's host follow.
 """
 
-from kvpoll.statemachine.machine import ABSENT, IllegalFact, Local, Machine, Room, RoomMachine
+from kvpoll.statemachine.machine import ABSENT, IllegalFact, Machine, Room, RoomMachine
 from kvpoll.statemachine.roles import STARTS, Machines
+from kvpoll.statemachine.states import Local
 
 __all__ = ["ABSENT", "STARTS", "IllegalFact", "Local", "Machine", "Machines", "Room", "RoomMachine"]

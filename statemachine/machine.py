@@ -88,7 +88,7 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Poll
 from kvpoll.statemachine.decisions import believes_in_attempts
-from kvpoll.statemachine.states import Local as Local
+from kvpoll.statemachine.states import Local
 from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES, holds, observe
 
 Argument = str | int | tuple[str | int, ...] | None

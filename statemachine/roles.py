@@ -12,16 +12,18 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.rows import Row
 from kvpoll.statemachine.decisions import check
 from kvpoll.statemachine.machine import Machine, RoomMachine, StepFilter
-from kvpoll.statemachine.states import Attempt as Attempt
-from kvpoll.statemachine.states import Collective as Collective
-from kvpoll.statemachine.states import DpEntry as DpEntry
-from kvpoll.statemachine.states import Ending as Ending
-from kvpoll.statemachine.states import Peer as Peer
-from kvpoll.statemachine.states import Queued as Queued
-from kvpoll.statemachine.states import Registration as Registration
-from kvpoll.statemachine.states import Registry as Registry
-from kvpoll.statemachine.states import Resolution as Resolution
-from kvpoll.statemachine.states import Routed as Routed
+from kvpoll.statemachine.states import (
+    Attempt,
+    Collective,
+    DpEntry,
+    Ending,
+    Peer,
+    Queued,
+    Registration,
+    Registry,
+    Resolution,
+    Routed,
+)
 
 STARTS: dict[str, Any] = {
     "attempt": Attempt(),

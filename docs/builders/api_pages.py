@@ -61,13 +61,13 @@ INTERNAL: Final = {
 }
 """By class, the methods that only kvpoll itself calls."""
 
-OLDER_NAMES: Final = {
+LOW_LEVEL: Final = {
     "Transfer": (
         "has_returned_pages wait_pages_returned pages_returned pages_held "
         "is_released is_finished is_over"
     )
 }
-"""By class, the methods that are listed apart, because a new program should not need them."""
+"""By class, the methods that are listed apart, because an engine should not need them."""
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -116,18 +116,16 @@ def _declaration(node: ast.ClassDef) -> str:
 def _methods(node: ast.ClassDef) -> Iterator[str]:
     methods = [statement for statement in node.body if isinstance(statement, Function)]
     shown = [method for method in methods if _is_shown(method, node.name)]
-    older_names = OLDER_NAMES.get(node.name, "").split()
-    older = [method for method in shown if method.name in older_names]
+    low_level_names = LOW_LEVEL.get(node.name, "").split()
+    low_level = [method for method in shown if method.name in low_level_names]
     for method in shown:
-        if method not in older:
+        if method not in low_level:
             yield from _function(method, f"{node.name}.{method.name}".removesuffix(".__init__"))
-    if not older:
+    if not low_level:
         return
-    yield f"### Older names of `{node.name}`"
-    yield (
-        "These keep working, but none of them shows that pages can be freed. Use `pages_reusable`."
-    )
-    for method in older:
+    yield f"### Low-level state of `{node.name}`"
+    yield ("None of these shows that pages can be freed. Use `pages_reusable` for that.")
+    for method in low_level:
         yield from _function(method, f"{node.name}.{method.name}")
 
 

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from builders.markdown import Footnotes, compact_table
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette, style
 from kvpoll.sim.inputs.scenario import find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 
@@ -61,11 +61,11 @@ class Severity(enum.Enum):
 
 
 COLOURS: Final = {
-    Severity.SOUND: (style.GREEN, style.PAPER),
-    Severity.REFUSED: (style.SKY, style.INK),
-    Severity.HELD: (style.ORANGE, style.INK),
-    Severity.BAD: (style.VERMILLION, style.PAPER),
-    Severity.NONE: (style.BAND, style.QUIET),
+    Severity.SOUND: (palette.GREEN, palette.PAPER),
+    Severity.REFUSED: (palette.SKY, palette.INK),
+    Severity.HELD: (palette.ORANGE, palette.INK),
+    Severity.BAD: (palette.VERMILLION, palette.PAPER),
+    Severity.NONE: (palette.BAND, palette.QUIET),
 }
 """The fill and the ink of a cell."""
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 from xml.sax.saxutils import escape
 
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette
 from kvpoll.reports.pages.diagrams import Edges, edges_of
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import POLL_NUMBERS
@@ -37,21 +37,21 @@ HEAD_PX: Final = 36
 LABEL_AREA_PX: Final = round(LABEL_CHARS * LABEL_PX * ADVANCE) + 18
 
 LINES: Final = {
-    "Failed": style.VERMILLION,
-    "Success": style.GREEN,
-    "Transferring": style.BLUE,
+    "Failed": palette.VERMILLION,
+    "Success": palette.GREEN,
+    "Transferring": palette.BLUE,
     "WaitingForInput": "#2A86BF",
     "Bootstrapping": "#9A8700",
 }
 """The trunk colours of the polls: those of the figures, but darker where a line would be faint."""
 
 OTHER_LINES: Final = (
-    style.PURPLE,
+    palette.PURPLE,
     "#B87A00",
-    style.QUIET,
-    style.BLUE,
-    style.GREEN,
-    style.VERMILLION,
+    palette.QUIET,
+    palette.BLUE,
+    palette.GREEN,
+    palette.VERMILLION,
 )
 
 
@@ -82,8 +82,8 @@ def svg(role: Role, profile: str) -> str:
         parts += _panel(left, heading, edges, placed)
         left += _panel_width(edges) + MARGIN_PX
         bottom = max(bottom, *(state.top + state.height for state in placed.values()))
-    title = _text(MARGIN_PX, 26, role.title, 14, style.INK, SANS, "bold")
-    subtitle = _text(MARGIN_PX, 42, f"profile {profile}", 10, style.QUIET, SANS)
+    title = _text(MARGIN_PX, 26, role.title, 14, palette.INK, SANS, "bold")
+    subtitle = _text(MARGIN_PX, 42, f"profile {profile}", 10, palette.QUIET, SANS)
     width = max(left, 2 * MARGIN_PX + 10 * len(role.title))
     return _document(width, bottom + MARGIN_PX, role.title, [title, subtitle, *parts])
 
@@ -91,7 +91,7 @@ def svg(role: Role, profile: str) -> str:
 def _document(width: int, height: int, title: str, parts: Sequence[str]) -> str:
     size = f'width="{width}" height="{height}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} viewBox="0 0 {width} {height}"'
-    paper = f'<rect {size} fill="{style.PAPER}"/>'
+    paper = f'<rect {size} fill="{palette.PAPER}"/>'
     return "\n".join(
         [f'{head} role="img">', f"<title>{escape(title)}</title>", paper, *parts, "</svg>", ""]
     )
@@ -140,7 +140,7 @@ def _wrapped(labels: Sequence[str]) -> list[str]:
 
 def _panel(left: int, heading: str, edges: Edges, placed: Mapping[str, Placed]) -> Iterator[str]:
     if heading:
-        yield _text(left, TOP_PX - 14, heading, 12, style.QUIET, SANS, "bold")
+        yield _text(left, TOP_PX - 14, heading, 12, palette.QUIET, SANS, "bold")
     lanes = _lanes(left, edges, placed)
     for target, colour in _colours(edges).items():
         yield from _trunk(left + BOX_PX, lanes[target], target, colour, placed)
@@ -191,25 +191,25 @@ def _trunk(
 
 
 def _box(left: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
-    look = style.POLL_LOOKS.get(state) or style.LEASE_LOOKS.get(state)
-    fill = look.fill if look else style.BAND
-    ink = look.text if look else style.INK
+    look = palette.POLL_LOOKS.get(state) or palette.LEASE_LOOKS.get(state)
+    fill = look.fill if look else palette.BAND
+    ink = look.text if look else palette.INK
     frame = f'x="{left}" y="{placed.top}" width="{BOX_PX}" rx="5"'
-    yield f'<rect {frame} height="{placed.height}" fill="{style.BAND}" stroke="{style.QUIET}"/>'
-    yield f'<rect {frame} height="{HEAD_PX - 4}" fill="{fill}" stroke="{style.QUIET}"/>'
+    yield f'<rect {frame} height="{placed.height}" fill="{palette.BAND}" stroke="{palette.QUIET}"/>'
+    yield f'<rect {frame} height="{HEAD_PX - 4}" fill="{fill}" stroke="{palette.QUIET}"/>'
     if state in edges.terminal:  # A second frame.
         corner = f'x="{left + 3}" y="{placed.top + 3}"'
         size = f'width="{BOX_PX - 6}" height="{HEAD_PX - 10}"'
         yield f'<rect {corner} {size} rx="3" fill="none" stroke="{ink}"/>'
     if state == edges.states[0]:  # The dot of the initial state.
         y = placed.top + (HEAD_PX - 4) // 2
-        yield f'<circle cx="{left - 12}" cy="{y}" r="5" fill="{style.INK}"/>'
-        yield f'<path d="M{left - 8} {y}H{left}" stroke="{style.INK}" stroke-width="1.6"/>'
+        yield f'<circle cx="{left - 12}" cy="{y}" r="5" fill="{palette.INK}"/>'
+        yield f'<path d="M{left - 8} {y}H{left}" stroke="{palette.INK}" stroke-width="1.6"/>'
     heading = f"{state} {POLL_NUMBERS[state]}" if state in POLL_NUMBERS else state
     yield _text(left + 9, placed.top + 21, heading, 11, ink, SANS, "bold")
     for number, line in enumerate(_lines_inside(state, edges)):
         y = placed.top + HEAD_PX + 8 + LINE_PX * number
-        yield _text(left + 9, y, line, STAY_PX, style.QUIET, SANS if number == 0 else MONO)
+        yield _text(left + 9, y, line, STAY_PX, palette.QUIET, SANS if number == 0 else MONO)
 
 
 def _labels(x: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
@@ -218,7 +218,7 @@ def _labels(x: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
         for number, line in enumerate(lines):
             indent = (len(line) - len(line.lstrip())) * LABEL_PX * ADVANCE
             above = LINE_PX * (len(lines) - number - 1) + 5
-            yield _text(round(x + indent), y - above, line.lstrip(), LABEL_PX, style.INK, MONO)
+            yield _text(round(x + indent), y - above, line.lstrip(), LABEL_PX, palette.INK, MONO)
 
 
 def _text(

@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple
 from matplotlib.axes import Axes
 from matplotlib.ticker import MaxNLocator
 
-from kvpoll.reports.drawing import style
-from kvpoll.reports.drawing.reading import lane_order
+from kvpoll.reports.drawing import palette, style
 from kvpoll.reports.drawing.spacetime import ExtraRow, Panel
+from kvpoll.reports.drawing.timeline import lane_order
 from kvpoll.spec import trace
 
 Series = dict[str, tuple[list[float], list[int]]]
@@ -128,7 +128,7 @@ def _board(axes: Axes, queue_name: str) -> None:
     title: dict[str, Any] = {
         "loc": "left",
         "fontsize": style.TEXT_PT,
-        "color": style.INK,
+        "color": palette.INK,
         "family": "monospace",
     }
     axes.set_title(f"sglang:{queue_name}", pad=4, **title)
@@ -216,8 +216,8 @@ def draw_success_curve(
 
 
 _LINES: Final = (
-    (style.VERMILLION, "o", "-"), (style.BLUE, "s", "-"), (style.GREEN, "^", "-"),
-    (style.BLACK, "D", "--"), (style.PURPLE, "v", "--"), (style.ORANGE, "P", "--"),
+    (palette.VERMILLION, "o", "-"), (palette.BLUE, "s", "-"), (palette.GREEN, "^", "-"),
+    (palette.BLACK, "D", "--"), (palette.PURPLE, "v", "--"), (palette.ORANGE, "P", "--"),
 )  # fmt: skip
 
 
@@ -246,7 +246,7 @@ def _curve(
             elinewidth=1.0,
         )
     axes.set_ylim(-0.03, 1.05)
-    axes.grid(visible=True, color=style.RULE, linewidth=0.6)
+    axes.grid(visible=True, color=palette.RULE, linewidth=0.6)
     axes.set_axisbelow(True)
     axes.set_xlabel(xlabel, fontsize=style.HEADING_PT)
     axes.set_ylabel(ylabel, fontsize=style.HEADING_PT)

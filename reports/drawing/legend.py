@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette, style
 from kvpoll.reports.drawing.style import (
     MARGIN,
     SWATCH,
@@ -25,20 +25,20 @@ class _MarkLook(NamedTuple):
 
 
 MARKS: Final[dict[str, _MarkLook]] = {
-    "admitted": _MarkLook("o", style.PAPER, 7, False),
-    "answered": _MarkLook("o", style.GREEN, 7, False),
-    "refused": _MarkLook("o", style.VERMILLION, 7, False),
-    "agreed: admit": _MarkLook("v", style.GREEN, 6, True),
-    "agreed: conclude": _MarkLook("^", style.GREEN, 6, True),
-    "agreed: drop": _MarkLook("v", style.VERMILLION, 6, True),
-    "decoding starts": _MarkLook("*", style.GREEN, 9, True),
-    "illegal fact": _MarkLook("D", style.ORANGE, 5.5, True),
-    "loop stopped": _MarkLook("s", style.ALARM, 7, False),
-    "stopped": _MarkLook("X", style.BLACK, 8, False),
-    "started": _MarkLook(">", style.GREEN, 8, False),
+    "admitted": _MarkLook("o", palette.PAPER, 7, False),
+    "answered": _MarkLook("o", palette.GREEN, 7, False),
+    "refused": _MarkLook("o", palette.VERMILLION, 7, False),
+    "agreed: admit": _MarkLook("v", palette.GREEN, 6, True),
+    "agreed: conclude": _MarkLook("^", palette.GREEN, 6, True),
+    "agreed: drop": _MarkLook("v", palette.VERMILLION, 6, True),
+    "decoding starts": _MarkLook("*", palette.GREEN, 9, True),
+    "illegal fact": _MarkLook("D", palette.ORANGE, 5.5, True),
+    "loop stopped": _MarkLook("s", palette.ALARM, 7, False),
+    "stopped": _MarkLook("X", palette.BLACK, 8, False),
+    "started": _MarkLook(">", palette.GREEN, 8, False),
 }
 
-ARROW_COLOURS: Final = {"message": style.INK, "request": "#5A4FB0", "write": style.BLUE}
+ARROW_COLOURS: Final = {"message": palette.INK, "request": "#5A4FB0", "write": palette.BLUE}
 _LEGEND_WORDS: Final = {
     "message": "message",
     "request": "HTTP, there and back",
@@ -72,7 +72,7 @@ Item = tuple[str, Picture]
 def draw_legend(sheet: Sheet, legend: Legend, y: float) -> float:
     """The legend, one row a theme, broken where the sheet ends. Returns the y below it."""
     y += 4
-    sheet.line([MARGIN, sheet.width - MARGIN], [y, y], style.RULE, 0.8)
+    sheet.line([MARGIN, sheet.width - MARGIN], [y, y], palette.RULE, 0.8)
     y += 10
     themes = _themes(sheet, legend)
     indent = MARGIN + max(style.text_width_pt(name, weight="bold") for name, _ in themes) + 12
@@ -83,8 +83,8 @@ def draw_legend(sheet: Sheet, legend: Legend, y: float) -> float:
 
 
 def _themes(sheet: Sheet, legend: Legend) -> list[tuple[str, list[Item]]]:
-    polls = [state for state in style.POLL_LOOKS if state in legend.polls]
-    leases = [state for state in style.LEASE_LOOKS if state in legend.leases]
+    polls = [state for state in palette.POLL_LOOKS if state in legend.polls]
+    leases = [state for state in palette.LEASE_LOOKS if state in legend.leases]
     polls += sorted(legend.polls - set(polls))
     leases += sorted(legend.leases - set(leases))
     numbered = sorted((number, label, colour) for label, (number, colour) in legend.numbers.items())
@@ -97,8 +97,8 @@ def _themes(sheet: Sheet, legend: Legend) -> list[tuple[str, list[Item]]]:
     beats = [kind for kind in ("collective", "collective of unlike shape") if kind in legend.marks]
     drawn += [(kind, _beat_sample(sheet, kind)) for kind in beats]
     return [
-        ("poll (thick bar)", [(s, _swatch(sheet, style.poll_look(s), BAR - 1.5)) for s in polls]),
-        ("lease (thin bar)", [(s, _swatch(sheet, style.lease_look(s), 2.2)) for s in leases]),
+        ("poll (thick bar)", [(s, _swatch(sheet, palette.poll_look(s), BAR - 1.5)) for s in polls]),
+        ("lease (thin bar)", [(s, _swatch(sheet, palette.lease_look(s), 2.2)) for s in leases]),
         (
             "drawn as",
             [*drawn, ("idle time cut short", _cut_sample(sheet))] if legend.has_cuts else drawn,
@@ -110,9 +110,9 @@ def _themes(sheet: Sheet, legend: Legend) -> list[tuple[str, list[Item]]]:
     ]
 
 
-def _swatch(sheet: Sheet, look: style.Look | None, half: float) -> Picture:
-    shown = look or style.neutral_look("")
-    how = {"hatch": shown.hatch, "edgecolor": style.NEUTRAL, "linewidth": 0.4}
+def _swatch(sheet: Sheet, look: palette.Look | None, half: float) -> Picture:
+    shown = look or palette.neutral_look("")
+    how = {"hatch": shown.hatch, "edgecolor": palette.NEUTRAL, "linewidth": 0.4}
     return lambda x, y: sheet.rectangle((x, y - half, x + SWATCH, y + half), shown.fill, **how)
 
 
@@ -126,7 +126,7 @@ def _symbol(sheet: Sheet, look: _MarkLook) -> Picture:
 
 
 def _beat_sample(sheet: Sheet, kind: str) -> Picture:
-    colour, width = (style.QUIET, 0.5) if kind == "collective" else (style.ALARM, 1.4)
+    colour, width = (palette.QUIET, 0.5) if kind == "collective" else (palette.ALARM, 1.4)
     return lambda x, y: sheet.line([x + SWATCH - 5] * 2, [y - 2.5, y + 2.5], colour, width)
 
 
@@ -136,9 +136,9 @@ def _number(sheet: Sheet, number: int, colour: str) -> Picture:
 
 def _cut_sample(sheet: Sheet) -> Picture:
     def cut(x: float, y: float) -> None:
-        sheet.line([x, x + SWATCH], [y, y], style.QUIET, 0.8)
+        sheet.line([x, x + SWATCH], [y, y], palette.QUIET, 0.8)
         for side in (-2.2, 2.2):
             middle = x + SWATCH / 2 + side
-            sheet.line([middle - 2, middle + 2], [y + 4, y - 4], style.INK, 1.1)
+            sheet.line([middle - 2, middle + 2], [y + 4, y - 4], palette.INK, 1.1)
 
     return cut

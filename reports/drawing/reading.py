@@ -11,13 +11,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.style import Warp, clock, warp
-from kvpoll.reports.drawing.timeline import ROLES as ROLES
-from kvpoll.reports.drawing.timeline import Timeline
-from kvpoll.reports.drawing.timeline import lane_order as lane_order
-from kvpoll.reports.drawing.timeline import pair_of as pair_of
-from kvpoll.reports.drawing.timeline import pick_focus as pick_focus
+from kvpoll.reports.drawing.timeline import ROLES, Timeline, lane_order, pair_of, pick_focus
 from kvpoll.spec import trace
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair
@@ -152,9 +148,9 @@ def _bars(timeline: Timeline, pair: Pair) -> list[Bar]:
     ]
 
 
-def look_of(bar: Bar) -> style.Look | None:
+def look_of(bar: Bar) -> palette.Look | None:
     """The look of a bar's state; None for a state that is drawn as nothing."""
-    return style.poll_look(bar.state) if bar.machine == "poll" else style.lease_look(bar.state)
+    return palette.poll_look(bar.state) if bar.machine == "poll" else palette.lease_look(bar.state)
 
 
 def arrows(events: Sequence[Any], pair: Pair) -> list[Arrow]:

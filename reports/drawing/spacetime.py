@@ -24,16 +24,10 @@ from typing import Any, Final, NamedTuple
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette, style
 from kvpoll.reports.drawing.frame import HEADROOM, LEASE, PITCH, Frame
 from kvpoll.reports.drawing.legend import ARROW_COLOURS, BAR, MARKS, Legend, draw_legend
-from kvpoll.reports.drawing.reading import (
-    Arrow,
-    Fault,
-    findings,
-    lane_order,
-    story,
-)
+from kvpoll.reports.drawing.reading import Arrow, Fault, findings, story
 from kvpoll.reports.drawing.state_bars import draw_bars
 from kvpoll.reports.drawing.style import (
     LINE,
@@ -46,6 +40,7 @@ from kvpoll.reports.drawing.style import (
     clock,
 )
 from kvpoll.reports.drawing.time_axis import draw_axis, draw_waits, time_axes
+from kvpoll.reports.drawing.timeline import lane_order
 from kvpoll.spec.trace import Pair
 
 
@@ -145,7 +140,7 @@ def compose(
         for told, time, x in zip(stories, axes, columns, strict=True)
     ]
     _lane_labels(frames[0], roles, label_width)
-    sheet.text(MARGIN, frames[0].floor + 9.5, "t (s)", style.QUIET)
+    sheet.text(MARGIN, frames[0].floor + 9.5, "t (s)", palette.QUIET)
     for frame in frames:
         _panel(frame, legend)
     wordless = {
@@ -175,7 +170,7 @@ def _heading(sheet: Sheet, panel: Panel, x: float, y: float, width: float) -> fl
         sheet.text(x, y, line, size_pt=style.HEADING_PT, weight="bold")
         y += style.HEADING_PT * 1.35
     for line in style.wrapped(panel.subtitle, width, style.TEXT_PT) if panel.subtitle else ():
-        sheet.text(x, y, line, style.QUIET, style.TEXT_PT)
+        sheet.text(x, y, line, palette.QUIET, style.TEXT_PT)
         y += style.TEXT_PT * 1.4
     return y + 2
 
@@ -188,7 +183,7 @@ def _lane_labels(frame: Frame, roles: dict[str, str], width: float) -> None:
     for name in frame.lane_names:
         x, y = MARGIN + width, frame.y(name)
         frame.sheet.text(x, y - 4.5, name, size_pt=style.TEXT_PT, weight="bold", ha="right")
-        frame.sheet.text(x, y + 6, roles[name], style.QUIET, ha="right")
+        frame.sheet.text(x, y + 6, roles[name], palette.QUIET, ha="right")
 
 
 def _panel(frame: Frame, legend: Legend) -> None:
@@ -216,23 +211,23 @@ def _ground(frame: Frame) -> None:
     for place, name in enumerate(frame.lane_names):
         y = frame.y(name)
         band = (frame.left, y - PITCH / 2, frame.right, y + PITCH / 2)
-        sheet.rectangle(band, style.BAND if place % 2 == 0 else style.PAPER, zorder=0)
+        sheet.rectangle(band, palette.BAND if place % 2 == 0 else palette.PAPER, zorder=0)
         if name in frame.told.lanes:
             for begin, end in _lives(frame, name):
-                sheet.line([begin, end], [y, y], style.NEUTRAL, 0.7, zorder=1)
+                sheet.line([begin, end], [y, y], palette.NEUTRAL, 0.7, zorder=1)
     if frame.told.healed_s is not None:
         x = frame.x(frame.told.healed_s)
         sheet.line(
             [x, x],
             [frame.top + HEADROOM, frame.floor],
-            style.GREEN,
+            palette.GREEN,
             1.0,
             linestyle=(0, (6, 3)),
             zorder=1,
         )
-        _beside(frame, x, frame.top + HEADROOM + PITCH - 8, "faults over", style.GREEN)
+        _beside(frame, x, frame.top + HEADROOM + PITCH - 8, "faults over", palette.GREEN)
     if not frame.lane_names:
-        sheet.text(frame.left, frame.top + 8, "no request in this trace", style.QUIET)
+        sheet.text(frame.left, frame.top + 8, "no request in this trace", palette.QUIET)
 
 
 def _lives(frame: Frame, name: str) -> Iterator[tuple[float, float]]:
@@ -277,9 +272,9 @@ def _beats_on(frame: Frame, legend: Legend) -> None:
             continue
         if not beat.agrees and (beat.node, False) not in last:
             words = f"enters collective: {beat.label}"
-            _beside(frame, x + 1, y + 4, words, style.ALARM)
+            _beside(frame, x + 1, y + 4, words, palette.ALARM)
         last[beat.node, beat.agrees] = x
-        colour, width = (style.QUIET, 0.6) if beat.agrees else (style.ALARM, 1.4)
+        colour, width = (palette.QUIET, 0.6) if beat.agrees else (palette.ALARM, 1.4)
         frame.sheet.line([x, x], [y, y + 3.5], colour, width, zorder=2)
         frame.places.cross((x, y, x, y + 3.5))
         legend.marks.add("collective" if beat.agrees else "collective of unlike shape")
@@ -309,7 +304,7 @@ def _violation_flags(frame: Frame) -> None:
         frame.sheet.flag(box, event.invariant)
         top = frame.top + (HEADROOM if event.node in frame.lane_names else 9)
         frame.sheet.line(
-            [x, x], [top, frame.floor], style.ALARM, 0.9, linestyle=(0, (1, 2)), zorder=3.2
+            [x, x], [top, frame.floor], palette.ALARM, 0.9, linestyle=(0, (1, 2)), zorder=3.2
         )
 
 
@@ -323,11 +318,11 @@ def _fault_bands(frame: Frame) -> None:
             hatch = "" if struck else "///"
             frame.sheet.rectangle(
                 box,
-                style.VERMILLION if struck else "none",
+                palette.VERMILLION if struck else "none",
                 alpha=0.16,
                 hatch=hatch,
                 zorder=0.5,
-                edgecolor=style.VERMILLION,
+                edgecolor=palette.VERMILLION,
             )
         first = min(fault.struck, key=frame.lane_names.index)
         _fault_name(frame, fault, x0, frame.y(first))
@@ -412,12 +407,12 @@ def _arrow(frame: Frame, arrow: Arrow, path: list[Segment]) -> None:
         sheet.arrow(last, colour, 1.1, head=arrow.outcome == "arrived", linestyle=dashes)
     if arrow.outcome in ("lost", "failed"):
         x, y = (path[0][2], path[0][3]) if arrow.kind == "request" else (last[2], last[3])
-        sheet.mark(x, y, "x", style.ALARM, 6, markeredgecolor=style.ALARM, markeredgewidth=1.6)
+        sheet.mark(x, y, "x", palette.ALARM, 6, markeredgecolor=palette.ALARM, markeredgewidth=1.6)
 
 
 def _arrow_colour(arrow: Arrow) -> str:
     if not arrow.own:
-        return style.VERMILLION if arrow.kind == "write" else style.NEUTRAL
+        return palette.VERMILLION if arrow.kind == "write" else palette.NEUTRAL
     return ARROW_COLOURS[arrow.kind]
 
 
@@ -469,9 +464,12 @@ def _bundled(segments: Sequence[tuple[Arrow, list[Segment]]]) -> list[tuple[Arro
 
 def _label_colour(arrow: Arrow) -> str:
     colour = _arrow_colour(arrow)
-    return {style.NEUTRAL: style.QUIET, style.BLUE: "#0A4F7D", style.VERMILLION: "#8F3D00"}.get(
-        colour, colour
-    )
+    darker = {
+        palette.NEUTRAL: palette.QUIET,
+        palette.BLUE: "#0A4F7D",
+        palette.VERMILLION: "#8F3D00",
+    }
+    return darker.get(colour, colour)
 
 
 def _along(segment: Segment, share: float) -> tuple[float, float]:
@@ -506,7 +504,7 @@ def _findings(frame: Frame) -> float:
     y = frame.floor + 26
     broken = findings(frame.told)
     for text in broken or ["no violation for this request"]:
-        colour = style.ALARM if broken else "#00664B"
+        colour = palette.ALARM if broken else "#00664B"
         for line in style.wrapped(text, frame.width, indent="    "):
             frame.sheet.text(frame.left, y, line, colour)
             y += LINE
@@ -514,7 +512,7 @@ def _findings(frame: Frame) -> float:
         if mark.kind in _NOTED and mark.label:
             text = f"{clock(mark.at_s, 0.001)} s, {mark.node}: {mark.label}"
             for line in style.wrapped(text, frame.width, indent="    "):
-                frame.sheet.text(frame.left, y, line, style.INK)
+                frame.sheet.text(frame.left, y, line, palette.INK)
                 y += LINE
     return y + 2
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from matplotlib import patheffects
 
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette, style
 from kvpoll.reports.drawing.frame import LEASE, Frame
 from kvpoll.reports.drawing.legend import BAR, Legend
 from kvpoll.reports.drawing.reading import Bar, look_of
@@ -41,7 +41,7 @@ def draw_bars(frame: Frame, legend: Legend) -> None:
             y + high,
         )
         passing = bar.begin_s == bar.end_s
-        edge = {"edgecolor": style.PAPER if not look.hatch else style.NEUTRAL, "linewidth": 0.5}
+        edge = {"edgecolor": palette.PAPER if not look.hatch else palette.NEUTRAL, "linewidth": 0.5}
         frame.sheet.rectangle(
             box, look.fill, hatch=look.hatch, zorder=2.5 if passing else 2, **edge
         )
@@ -54,7 +54,7 @@ def draw_bars(frame: Frame, legend: Legend) -> None:
         _mark_revivals(frame, node)
 
 
-def _bar_name(frame: Frame, box: Box, bar: Bar, look: style.Look) -> None:
+def _bar_name(frame: Frame, box: Box, bar: Bar, look: palette.Look) -> None:
     """Write the longest label that fits into a bar, where the fewest arrows cross it."""
     labels = [bar.state, look.short]
     lasted_s = bar.end_s - bar.begin_s
@@ -92,7 +92,7 @@ def _mark_unreleased(frame: Frame, node: str) -> None:
     """End a lane with an arrowhead, because what it holds outlasts the figure."""
     x = frame.x(frame.told.end_s)
     y = frame.y(node)
-    frame.sheet.mark(x + 4, y, ">", style.ALARM, 11, markeredgewidth=0)
+    frame.sheet.mark(x + 4, y, ">", palette.ALARM, 11, markeredgewidth=0)
     _note(frame, x + 8, y - BAR - 7, "request never released")
 
 
@@ -111,4 +111,4 @@ def _mark_revivals(frame: Frame, node: str) -> None:
 def _note(frame: Frame, right: float, y: float, words: str) -> None:
     left = right - style.text_width_pt(words, weight="bold") - 2
     frame.places.claim((left, y - 5, right, y + 5))
-    frame.sheet.text(left, y, words, style.ALARM, weight="bold", bbox=style.TEXT_BACKING)
+    frame.sheet.text(left, y, words, palette.ALARM, weight="bold", bbox=style.TEXT_BACKING)

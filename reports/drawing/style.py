@@ -28,27 +28,20 @@ from matplotlib.font_manager import FontProperties
 from matplotlib.patches import Circle, FancyArrowPatch, FancyBboxPatch, Rectangle
 from matplotlib.textpath import TextPath
 
-from kvpoll.reports.drawing.palette import ALARM as ALARM
-from kvpoll.reports.drawing.palette import BAND as BAND
-from kvpoll.reports.drawing.palette import BLACK as BLACK
-from kvpoll.reports.drawing.palette import BLUE as BLUE
-from kvpoll.reports.drawing.palette import GREEN as GREEN
-from kvpoll.reports.drawing.palette import INK as INK
-from kvpoll.reports.drawing.palette import LEASE_LOOKS as LEASE_LOOKS
-from kvpoll.reports.drawing.palette import NEUTRAL as NEUTRAL
-from kvpoll.reports.drawing.palette import ORANGE as ORANGE
-from kvpoll.reports.drawing.palette import PAPER as PAPER
-from kvpoll.reports.drawing.palette import POLL_LOOKS as POLL_LOOKS
-from kvpoll.reports.drawing.palette import PURPLE as PURPLE
-from kvpoll.reports.drawing.palette import QUIET as QUIET
-from kvpoll.reports.drawing.palette import RULE as RULE
-from kvpoll.reports.drawing.palette import SKY as SKY
-from kvpoll.reports.drawing.palette import VERMILLION as VERMILLION
-from kvpoll.reports.drawing.palette import YELLOW as YELLOW
-from kvpoll.reports.drawing.palette import Look as Look
-from kvpoll.reports.drawing.palette import lease_look as lease_look
-from kvpoll.reports.drawing.palette import neutral_look as neutral_look
-from kvpoll.reports.drawing.palette import poll_look as poll_look
+from kvpoll.reports.drawing.palette import (
+    ALARM,
+    BLUE,
+    GREEN,
+    INK,
+    NEUTRAL,
+    ORANGE,
+    PAPER,
+    PURPLE,
+    QUIET,
+    SKY,
+    VERMILLION,
+    YELLOW,
+)
 
 WIDTH_IN: Final = 11.0
 DOTS_PER_INCH: Final = 150

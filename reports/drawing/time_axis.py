@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Final
 
-from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing import palette, style
 from kvpoll.reports.drawing.frame import HEADROOM, Frame
 from kvpoll.reports.drawing.reading import Story, axes_of
 from kvpoll.reports.drawing.style import Warp, centred, clock
@@ -86,7 +86,7 @@ def draw_waits(frame: Frame) -> None:
     for begin_s, end_s in sorted(waits_of(frame.told), key=lambda wait: wait[0] - wait[1]):
         left = frame.x(begin_s)
         right = frame.x(end_s)
-        frame.sheet.line([left, left, right, right], [y + 3, y, y, y + 3], style.INK)
+        frame.sheet.line([left, left, right, right], [y + 3, y, y, y + 3], palette.INK)
         words = duration(end_s - begin_s)
         middle = (left + right) / 2
         box = centred(middle, y - 7, style.text_width_pt(words, weight="bold") + 4, 10)
@@ -97,12 +97,12 @@ def draw_waits(frame: Frame) -> None:
 def draw_axis(frame: Frame) -> None:
     """Draw the axis, its labels and its cuts."""
     sheet, y = frame.sheet, frame.floor
-    sheet.line([frame.left, frame.right], [y, y], style.QUIET, 0.8, zorder=3)
+    sheet.line([frame.left, frame.right], [y, y], palette.QUIET, 0.8, zorder=3)
     for anchor in frame.told.anchors:
-        sheet.line([frame.x(anchor)] * 2, [y, y + 2], style.NEUTRAL, 0.6, zorder=3)
+        sheet.line([frame.x(anchor)] * 2, [y, y + 2], palette.NEUTRAL, 0.6, zorder=3)
     for t, words in _ticks(frame):
-        sheet.line([frame.x(t)] * 2, [y, y + 4], style.QUIET, 0.8, zorder=3)
-        sheet.text(frame.x(t), y + 9.5, words, style.QUIET, ha="center")
+        sheet.line([frame.x(t)] * 2, [y, y + 4], palette.QUIET, 0.8, zorder=3)
+        sheet.text(frame.x(t), y + 9.5, words, palette.QUIET, ha="center")
     for begin_s, end_s in frame.time.breaks:
         if frame.told.begin_s <= begin_s and end_s <= frame.told.end_s:
             _break(frame, begin_s, end_s)
@@ -114,19 +114,19 @@ def _break(frame: Frame, begin_s: float, end_s: float) -> None:
     """
     sheet, x = frame.sheet, (frame.x(begin_s) + frame.x(end_s)) / 2
     top, floor = frame.top + HEADROOM, frame.floor
-    sheet.rectangle((x - 2.2, top, x + 2.2, floor), style.PAPER, zorder=3)
+    sheet.rectangle((x - 2.2, top, x + 2.2, floor), palette.PAPER, zorder=3)
     for side in (-2.2, 2.2):
         sheet.line(
-            [x + side] * 2, [top, floor], style.NEUTRAL, 0.6, linestyle=(0, (2, 2)), zorder=3
+            [x + side] * 2, [top, floor], palette.NEUTRAL, 0.6, linestyle=(0, (2, 2)), zorder=3
         )
-        sheet.line([x + side - 2, x + side + 2], [floor + 4, floor - 4], style.INK, 1.1, zorder=5)
+        sheet.line([x + side - 2, x + side + 2], [floor + 4, floor - 4], palette.INK, 1.1, zorder=5)
     words = duration(end_s - begin_s)
     width, y = style.text_width_pt(words) + 4, frame.top + 9
     box = frame.places.best(
         [centred(x + dx, y, width, 10) for dx in (0, -12, 12, -20, 20)], crossings=99
     )
     if box is not None:
-        sheet.text((box[0] + box[2]) / 2, y, words, style.QUIET, ha="center")
+        sheet.text((box[0] + box[2]) / 2, y, words, palette.QUIET, ha="center")
 
 
 def _ticks(frame: Frame) -> list[tuple[float, str]]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING, SUCCESS, KVPoll, TransferError
 from kvpoll.runtime.pools import aux_row
+from kvpoll.runtime.pools.layout import ROW_BYTES
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_distinct, page_list
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
@@ -44,7 +45,6 @@ class DecodeTransfer(Transfer):
     def publish(
         self,
         pages: Sequence[int],
-        row: int | None = None,
         *,
         expect: bytes = b"",
         after: Any = None,
@@ -56,7 +56,6 @@ class DecodeTransfer(Transfer):
           to send. The transfer owns them until ``pages_reusable``. It fails with "page_in_use" if
           another transfer still holds one. If the whole prompt is cached, give none: only the aux
           data is then transferred.
-        * row: ignored; the endpoint allocates the aux row.
         * expect: a prefix that the payload of every prefill rank must have, such as a digest of the
           prompt. Otherwise the transfer fails with "prefill has computed another prompt". It is
           required, unless ``Settings.skip_checks`` has "prompt".
@@ -105,7 +104,7 @@ class DecodeTransfer(Transfer):
     def _check_digest_bytes(self, digest_bytes: int, expect: bytes) -> None:
         if expect:
             raise TransferError("publish: expect is compared whole; leave digest_bytes out")
-        limit = self.endpoint.settings.layout.row_bytes - aux_row.ROW_BYTES
+        limit = self.endpoint.settings.layout.row_bytes - ROW_BYTES
         if type(digest_bytes) is not int or not 0 < digest_bytes <= limit:
             raise TransferError(
                 f"publish: digest_bytes is {digest_bytes!r}, and a payload has at most {limit} "

@@ -27,7 +27,8 @@ from kvpoll.runtime.api.prefill_check import RoundTrips, look_up_ranks
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.api.rank_endpoint import CLOSE_LIMIT_S, Endpoint
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer import SUCCESS, WAITING, KVPoll, Transfer, TransferError
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.api.transfer_state import SUCCESS, WAITING, KVPoll, TransferError
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo
 from kvpoll.runtime.hosting.host import Host

@@ -18,18 +18,10 @@ from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime.api.transfer import (
-    FAILED,
-    SUCCESS,
-    TRANSFERRING,
-    WAITING,
-    KVPoll,
-    Owner,
-    Transfer,
-)
+from kvpoll.runtime.api.transfer import Owner, Transfer
+from kvpoll.runtime.api.transfer_state import FAILED, SUCCESS, TRANSFERRING, WAITING, KVPoll
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability import health
-from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
 from kvpoll.runtime.observability.metrics_server import MetricsServer
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import Address, parse_host

@@ -16,14 +16,14 @@ from typing import Any, Final, TypeVar
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.metrics import EndpointMetrics
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer import (
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.api.transfer_state import (
     BOOTSTRAPPING,
     ENDED,
     FAILED,
     SUCCESS,
     KVPoll,
     Pending,
-    Transfer,
     TransferError,
 )
 from kvpoll.runtime.hosting.host import Host
@@ -33,13 +33,12 @@ from kvpoll.runtime.pools.page_list import NO_PAGES
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.logs import Moments
-from kvpoll.spec.trace import Committed, Pair, Reserved
+from kvpoll.spec.trace import Committed, Pair, Reserved, engine_of, is_of
 from kvpoll.spec.vocabulary import AMBIGUOUS, DRAINING, ROOM_MAX, Incarnation, Poll
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.host import engine_of, is_of
 
 ATTEMPT_MAX: Final = 2**31 - 1
 

@@ -9,7 +9,8 @@ from typing import Any, Generic, Literal, Protocol, TypeVar
 
 from kvpoll.runtime.api.callbacks import is_async
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
-from kvpoll.runtime.api.transfer import SUCCESS, Transfer, TransferError
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.api.transfer_state import SUCCESS, TransferError
 from kvpoll.runtime.pools.aux_row import AuxRow
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.agreement import (

@@ -10,8 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.layout import ROW_BYTES, Layout
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system.addresses import (
     WILDCARDS,
@@ -21,7 +20,6 @@ from kvpoll.runtime.system.addresses import (
     parse_address,
     resolve,
 )
-from kvpoll.spec.protocol import labelled
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 
@@ -86,10 +84,6 @@ class Settings:
       ``Endpoint.violations``.
     * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is
       used.
-
-    Kept for programs written against earlier releases:
-    * rules: protocol rules, which are appended to ``profile``.
-    * destinations: ignored, since decode reports it.
     """
 
     layout: Layout
@@ -114,16 +108,9 @@ class Settings:
     secret: bytes | None = field(default=None, repr=False)
     monitored: bool = False
     trace: Path | str | None = None
-    rules: dict[str, Any] = field(default_factory=dict)
-    destinations: int = 1
     http_port: int | None = None
     skip_checks: Sequence[str] = ()
     allowed_prefills: Sequence[str] | None = None
-
-    def __post_init__(self) -> None:
-        if self.rules:
-            changes = [f"{name}={value}" for name, value in self.rules.items()]
-            object.__setattr__(self, "profile", labelled(self.profile, changes))
 
 
 def resolved(settings: Settings) -> Settings:

@@ -26,16 +26,16 @@ from typing import Any, Final, Protocol, Self
 from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.handle import Handled
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer_state import ADMITTED, Shown
-from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING as BOOTSTRAPPING
-from kvpoll.runtime.api.transfer_state import ENDED as ENDED
-from kvpoll.runtime.api.transfer_state import FAILED as FAILED
-from kvpoll.runtime.api.transfer_state import SUCCESS as SUCCESS
-from kvpoll.runtime.api.transfer_state import TRANSFERRING as TRANSFERRING
-from kvpoll.runtime.api.transfer_state import WAITING as WAITING
-from kvpoll.runtime.api.transfer_state import KVPoll as KVPoll
-from kvpoll.runtime.api.transfer_state import Pending as Pending
-from kvpoll.runtime.api.transfer_state import TransferError as TransferError
+from kvpoll.runtime.api.transfer_state import (
+    ADMITTED,
+    BOOTSTRAPPING,
+    ENDED,
+    FAILED,
+    KVPoll,
+    Pending,
+    Shown,
+    TransferError,
+)
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.pools.page_list import are_below
 from kvpoll.runtime.pools.pool import KVPool

@@ -143,7 +143,7 @@ class BootstrapClient:
         self, place: Coordinate, epoch: int | None = None, is_suspended: bool = False
     ) -> Reply:
         """DELETE /route: remove this instance of a rank. SGLang's server lacks this route, and
-        answers 405. is_suspended: a successor will register; a server before 0.7.0 ignores that.
+        answers 405. is_suspended: a successor will register.
         """
         query = {**_query(place), "process_epoch": epoch}
         if is_suspended:

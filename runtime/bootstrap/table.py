@@ -19,7 +19,8 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.statemachine.decisions import SUSPENDED
 from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
 from kvpoll.statemachine.machine import Machine
-from kvpoll.statemachine.roles import Machines, Registry
+from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.states import Registry
 
 STEPS_REMEMBERED: Final = 256
 """How many steps the state machine may cache. Its states are as large as the table and rarely

@@ -18,10 +18,11 @@ from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import believes_in_attempts, sends_again
 from kvpoll.statemachine.decode.receiver import Receiver
-from kvpoll.statemachine.ranks.host import Destination, PeerInstance
+from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.messages import (
     Abort,
     AbortAck,
+    Destination,
     Goodbye,
     KeepAlive,
     KeepAliveAck,

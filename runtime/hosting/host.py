@@ -26,12 +26,9 @@ from kvpoll.runtime.hosting.device_waiter import DeviceWaiter
 from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.guard import DataPath, Guard
 from kvpoll.runtime.hosting.liveness import Liveness
-from kvpoll.runtime.hosting.lookups import Lookups
-from kvpoll.runtime.hosting.lookups import rank_info as rank_info
-from kvpoll.runtime.hosting.lookups import server_name as server_name
+from kvpoll.runtime.hosting.lookups import Lookups, server_name
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.memory import RankMemory as RankMemory
-from kvpoll.runtime.hosting.memory import open_memory
+from kvpoll.runtime.hosting.memory import RankMemory, open_memory
 from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.hosting.peer_watch import PeerWatch
 from kvpoll.runtime.hosting.probes import Probes
@@ -42,16 +39,15 @@ from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.runtime.pools.plan import is_finely_sliced
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.own_host import has_ended
-from kvpoll.runtime.transports.tcp.owner import REVOKED
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
+from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream, engine_of
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.reads import REVOKED
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import (
-    Destination,
     HttpDetail,
     Lengths,
     Listing,
@@ -60,9 +56,8 @@ from kvpoll.statemachine.ranks.host import (
     Plan,
     Reply,
     Writer,
-    engine_of,
 )
-from kvpoll.statemachine.ranks.messages import Inquiry, Message, Metadata, trace_name
+from kvpoll.statemachine.ranks.messages import Destination, Inquiry, Message, Metadata, trace_name
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines

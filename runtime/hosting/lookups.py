@@ -29,12 +29,13 @@ from kvpoll.spec.limit_scale import how_to_raise, scale
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import engine_of
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, Reply, engine_of
+from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, Reply
 from kvpoll.statemachine.ranks.rank import Rank
 
 ENTRIES_MAX: Final = 4096

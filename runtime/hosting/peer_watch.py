@@ -16,8 +16,9 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.releases import Releases
 from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.trace import engine_of
 from kvpoll.statemachine.hosting.probes import QuickRetries
-from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
+from kvpoll.statemachine.ranks.host import PeerInstance, Problem
 from kvpoll.statemachine.ranks.rank import Rank
 
 LINGER_S: Final = 2.0

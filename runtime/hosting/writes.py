@@ -26,15 +26,16 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
 from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED
-from kvpoll.runtime.transports.tcp.owner import REVOKED
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
+from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled, engine_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
+from kvpoll.statemachine.decode.reads import REVOKED
 from kvpoll.statemachine.groups import PageGroup, Pages, required_layers, unmatched
 from kvpoll.statemachine.mapping import unwritten_layers
 from kvpoll.statemachine.prefill.aux_rows import RowWrite
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import Destination, Host, Writer, engine_of
+from kvpoll.statemachine.ranks.host import Host, Writer
+from kvpoll.statemachine.ranks.messages import Destination
 
 Pair = tuple[int, int]
 POLL_RETRY_S: Final = 0.5

@@ -9,11 +9,10 @@ from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.system.open_files import can_open_file
 from kvpoll.runtime.transports.capabilities import PathTaken
 from kvpoll.spec import RELEASE
-from kvpoll.spec.trace import Pair
+from kvpoll.spec.trace import Pair, engine_of
 from kvpoll.statemachine.decode.failing_peers import Streak
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import engine_of
 
 
 class Status(NamedTuple):

@@ -31,7 +31,7 @@ import zlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvpoll.runtime.pools.layout import ROW_BYTES as ROW_BYTES
+from kvpoll.runtime.pools.layout import ROW_BYTES
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:

@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import IO, Final
 
 from kvpoll.runtime.system import clock
-from kvpoll.runtime.system.addresses import is_loopback as is_loopback
 from kvpoll.spec.source import BadInput
 
 SECRET_BYTES: Final = 32

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 from kvpoll.runtime.transports.interface import Death, Region, Transport, Wake
 from kvpoll.runtime.transports.properties import Properties as Properties
-from kvpoll.runtime.transports.retired import RETIRED_OPTIONS
 from kvpoll.spec.source import BadInput, nearest
 
 _CLASSES: Final = {
@@ -41,9 +40,7 @@ def installed_names() -> tuple[str, ...]:
 
 def properties_of(kind: str | type) -> Properties:
     """Return what a transport declares. Raises BadInput if it is unknown or cannot be imported."""
-    declared = getattr(_class(kind), "properties", None)
-    # A class that was written for an earlier release may use that name for something else.
-    return declared if isinstance(declared, Properties) else Properties()
+    return getattr(_class(kind), "properties", Properties())
 
 
 def make(
@@ -68,10 +65,8 @@ def checked(kind: str | type, options: Iterable[str]) -> Any:
     transport_class = _class(kind)
     known = _options(transport_class)
     for option in options:
-        if option in known:
-            continue
-        name = transport_class.name
-        if option not in RETIRED_OPTIONS.get(name, ()):
+        if option not in known:
+            name = transport_class.name
             raise BadInput(f"the transport {name} has no option {option!r}{nearest(option, known)}")
     return transport_class
 

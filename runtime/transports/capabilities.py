@@ -155,16 +155,5 @@ def capabilities_of(transport: Transport) -> Capabilities:
 
     A wrapper that forwards attributes does not inherit the declaration.
     """
-    given: Any = transport
-    if callable(getattr(type(transport), "capabilities", None)):
-        declared = given.capabilities()
-        if isinstance(declared, Capabilities):
-            return declared
-    # Up to 0.3.0, a transport showed a capability by having an attribute.
-    return Capabilities(
-        needs_shared_memory=hasattr(given, "allocate"),
-        disconnect=getattr(given, "disconnect", None),
-        heard_s=lambda peer: getattr(peer, "heard_s", None),
-        expire=getattr(given, "expire", None),
-        fence=given if getattr(given, "can_fence", False) else None,
-    )
+    declare = getattr(type(transport), "capabilities", None)
+    return Capabilities() if declare is None else declare(transport)

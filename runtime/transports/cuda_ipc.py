@@ -29,13 +29,13 @@ from kvpoll.runtime.transports.plans.compact import Grid, Placed, place
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, Space, plan_of
 from kvpoll.runtime.transports.plans.whole import pack_grid
 from kvpoll.runtime.transports.properties import Properties
-from kvpoll.runtime.transports.retired import accepts_retired_options
-from kvpoll.runtime.transports.tcp.owner import REVOKED, Lane, Receiver
+from kvpoll.runtime.transports.tcp.owner import Lane, Receiver
 from kvpoll.runtime.transports.tcp.payload import Payload
 from kvpoll.runtime.transports.tcp.transport import TcpPeer, TcpTransport
 from kvpoll.runtime.transports.tcp.wire import Descriptor, Frame, pack
 from kvpoll.runtime.transports.writing.descriptors import Hello
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.reads import REVOKED
 
 RANGES_MAX: Final = 1 << 15
 FRAME_BYTES: Final = 512 << 20
@@ -131,7 +131,6 @@ class CudaIpcTransport(TcpTransport):
     name = "cuda_ipc"
     properties = Properties(between_hosts=False, moves_host_memory=False)
 
-    @accepts_retired_options
     def __init__(
         self, node: str, epoch: int, wake: Wake, on_death: Death, *, device: Any = None
     ) -> None:

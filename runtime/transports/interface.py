@@ -106,13 +106,7 @@ PENDING: Final = Progress("pending", drained=False)
 DONE: Final = Progress("done", drained=True)
 
 
-class _Caps(NamedTuple):
-    one_sided: bool
-    proves_death: bool
-    memory: frozenset[str]
-
-
-class Caps(_Caps):
+class Caps(NamedTuple):
     """What a transport can do. A post may have any number of ranges in every transport.
 
     * one_sided: the writer itself puts the bytes into the owner's memory, so only its report or its
@@ -121,27 +115,11 @@ class Caps(_Caps):
     * proves_death: ``on_death`` reports a writer's exit, as seen by the operating system, and its
       ``close``.
     * memory: the kinds of region that it accepts.
-
-    The first release's form ``Caps(one_sided, cancel, proves_death, copies_max, memory)`` still
-    works; ``cancel`` and ``copies_max`` are ignored.
     """
 
-    __slots__ = ()
-
-    def __new__(
-        cls,
-        one_sided: bool,
-        proves_death: bool,
-        memory: frozenset[str],
-        *released: Any,
-        cancel: str = "",
-        copies_max: int | None = None,
-    ) -> Caps:
-        fields: tuple[Any, ...] = (one_sided, proves_death, memory)
-        if released:
-            # In the first release's form, proves_death is the third argument and memory the fifth.
-            fields = (one_sided, memory, released[1])
-        return super().__new__(cls, *fields)
+    one_sided: bool
+    proves_death: bool
+    memory: frozenset[str]
 
 
 Allows = Callable[[Offsets, Offsets], bool]

@@ -13,10 +13,7 @@ from concurrent.futures.process import BrokenProcessPool
 from queue import SimpleQueue
 
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.campaigns.seed_store import CRASHED as CRASHED
-from kvpoll.sim.campaigns.seed_store import Record as Record
-from kvpoll.sim.campaigns.seed_summary import section_summary as section_summary
-from kvpoll.sim.campaigns.seed_summary import summary as summary
+from kvpoll.sim.campaigns.seed_store import CRASHED, Record
 from kvpoll.sim.hooks.loading import HookError
 from kvpoll.sim.outcomes.results import as_object
 from kvpoll.spec.blame import blame_of

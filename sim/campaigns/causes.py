@@ -18,7 +18,8 @@ from typing import Any, Final
 
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.simulator.ordered import Missing
-from kvpoll.sim.simulator.run import Enough, Outcome, Run
+from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import REFERENCE, labelled
 from kvpoll.spec.source import BadInput

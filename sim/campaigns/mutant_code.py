@@ -22,7 +22,8 @@ from kvpoll.statemachine.prefill.chunks import Chunks
 from kvpoll.statemachine.prefill.drain import Drain
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.host import Destination, contacts
+from kvpoll.statemachine.ranks.host import contacts
+from kvpoll.statemachine.ranks.messages import Destination
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers

@@ -23,8 +23,8 @@ from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator import engines
 from kvpoll.sim.simulator.mechanisms.prefill import DetailedPrefill
-from kvpoll.sim.simulator.run import Enough, Outcome, Run
-from kvpoll.sim.simulator.world import World
+from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.sim.simulator.world import Enough, World
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import Source
 from kvpoll.spec.trace import Stream, Violated

@@ -21,8 +21,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
 
-from kvpoll.sim.campaigns.campaign import Record, record_or_crash
+from kvpoll.sim.campaigns.campaign import record_or_crash
 from kvpoll.sim.campaigns.plan import Prepared, simulator_digest
+from kvpoll.sim.campaigns.seed_store import Record
 from kvpoll.sim.hooks.loading import HookError
 from kvpoll.spec.extras import how_to_install
 from kvpoll.spec.source import BadInput

@@ -8,7 +8,6 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
 
-from kvpoll.sim.inputs.released import as_recorded
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import reading
@@ -32,9 +31,8 @@ class Replayed(NamedTuple):
 def replay(run: Run, path: Path) -> Replayed:
     """Simulate a run, and compare its trace with the one at ``path``. Raises BadInput.
 
-    run: is made from that trace's ``recorded_line``. Its scenario, line and trace are replaced.
+    run: is made from that trace's ``recorded_line``. Its line and trace are replaced.
     """
-    run.scenario = as_recorded(run.scenario, _header(path).get("scenario_digest"))
     # The command is part of the header, so even its spacing must be the same.
     run.line = recorded_line(path)
     with (

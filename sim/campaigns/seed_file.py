@@ -49,12 +49,6 @@ def open_store(
     return store.current.results, store.earlier, append_result
 
 
-def opened(name: str | None, identity: Mapping[str, Any]) -> tuple[dict[int, Record], Append]:
-    """Return what ``open_store`` returned in release 0.1.0, which had no other sections."""
-    results, _, append_result = open_store(name, identity)
-    return results, append_result
-
-
 def append_to(name: str) -> tuple[bytes, Append]:
     """Lock a file of JSON lines until the process ends. Raises BadInput.
 

@@ -19,7 +19,8 @@ from kvpoll.sim.campaigns.shrink_edits import KeyPath, paths_matching, value_at,
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.scenario_text import Document, read, write
 from kvpoll.sim.outcomes.run_document import document_of
-from kvpoll.sim.simulator.run import Enough, Progress, Run
+from kvpoll.sim.simulator.run import Progress, Run
+from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.invariants.monitor import GONE
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Delivered, Pair, Stepped, Stream, Violated

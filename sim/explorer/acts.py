@@ -17,11 +17,11 @@ from kvpoll.sim.schedulers.direct import LegalCall
 from kvpoll.sim.schedulers.worker import Worker, prompt_digest
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.ordered import Ask, submit, without_memory
-from kvpoll.spec.trace import WriteSettled, covers
+from kvpoll.spec.trace import WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.decode.reads import frees_source
 from kvpoll.statemachine.hosting.serials import Serials
-from kvpoll.statemachine.ranks.host import Request, engine_of
+from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.messages import Status
 from kvpoll.statemachine.ranks.rank import Rank
 

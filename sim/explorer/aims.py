@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvpoll.sim.inputs.scenario import TOTAL
+from kvpoll.sim.inputs.scenario_faults import TOTAL
 from kvpoll.spec.trace import covers
 
 UNLIMITED: Final = 1 << 30

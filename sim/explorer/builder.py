@@ -42,9 +42,8 @@ from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import WriteLanded
+from kvpoll.spec.trace import WriteLanded, engine_of
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import engine_of
 
 MEMBERS: Final = "members"
 """The cell that records which engines and bootstrap servers are up."""

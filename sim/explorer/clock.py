@@ -24,7 +24,8 @@ from kvpoll.sim.explorer.moves import Cluster, timer_id
 from kvpoll.sim.explorer.process import State, Timer, Write
 from kvpoll.sim.explorer.system import Channel, Move, Outcome, channel_name
 from kvpoll.sim.inputs import order
-from kvpoll.sim.inputs.scenario import TOTAL, Scenario
+from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.inputs.scenario_faults import TOTAL
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.sim.simulator.ordered_world import partition_began, partition_ended
 from kvpoll.spec.fault_traits import kinds_with

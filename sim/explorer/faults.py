@@ -34,9 +34,8 @@ from kvpoll.sim.inputs.order import (
 from kvpoll.sim.schedulers.simulated import is_refused
 from kvpoll.sim.simulator.ordered import Ask, write_id
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import FaultBegan, covers
+from kvpoll.spec.trace import FaultBegan, covers, engine_of
 from kvpoll.statemachine.decisions import follows_wall_clock
-from kvpoll.statemachine.ranks.host import engine_of
 
 
 def _slow(cluster: Cluster, aim: Aim) -> None:

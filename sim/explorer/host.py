@@ -25,18 +25,11 @@ from kvpoll.sim.simulator.engines import places_of, process_name
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Requested, Stream, WritePosted
+from kvpoll.spec.trace import Requested, Stream, WritePosted, engine_of, is_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import Machine, RoomMachine
-from kvpoll.statemachine.ranks.host import (
-    Destination,
-    PeerInstance,
-    Request,
-    Writer,
-    engine_of,
-    is_of,
-)
-from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
+from kvpoll.statemachine.ranks.host import PeerInstance, Request, Writer
+from kvpoll.statemachine.ranks.messages import AnyMessage, Destination, trace_name
 from kvpoll.statemachine.roles import Machines
 
 Members = tuple[tuple[str, bool, int], ...]

@@ -21,7 +21,8 @@ from kvpoll.spec.trace import Pair, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import Destination, Request, Writer
+from kvpoll.statemachine.ranks.host import Request, Writer
+from kvpoll.statemachine.ranks.messages import Destination
 
 POLL_MAX_S: Final = 0.01
 """Longest interval at which a repeated call counts as a poll, such as that of a device."""

@@ -21,7 +21,8 @@ from kvpoll.sim.explorer.pull_host import CLOCK, CalmStage, ExploredHolder, Expl
 from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.inputs import order
 from kvpoll.sim.inputs.model import Model
-from kvpoll.sim.inputs.scenario import TOTAL, Scenario
+from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.sim.inputs.scenario_faults import TOTAL
 from kvpoll.sim.simulator.call_names import name_of
 from kvpoll.sim.simulator.engines import Engine, Place
 from kvpoll.sim.simulator.mechanisms.pull import HEARTBEATS_PER_LEASE
@@ -30,7 +31,7 @@ from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
-from kvpoll.statemachine.ranks.host import engine_of
+from kvpoll.spec.trace import engine_of
 
 PAUSES: Final = kinds_with("runs_pull_clock")
 FAULTS: Final = kinds_with("with_pull")

@@ -20,7 +20,8 @@ from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import Copied, paste
 from kvpoll.spec.trace import WriteLanded, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Writer
+from kvpoll.statemachine.ranks.host import Writer
+from kvpoll.statemachine.ranks.messages import Destination
 
 CLOCK: Final = "clock"
 """The name of the entry of ``Members`` whose epoch holds the elapsed seconds."""

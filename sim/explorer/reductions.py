@@ -27,7 +27,7 @@ from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.machine import Change, Room, RoomMachine
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.roles import Peer, Registration
+from kvpoll.statemachine.states import Peer, Registration
 
 REGISTERED: Final = Registration("Registered", 1)
 

@@ -10,7 +10,8 @@ from typing import NamedTuple
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.timers import TIMERS, Limited
 from kvpoll.statemachine import decisions
-from kvpoll.statemachine.roles import Machines, Registration
+from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.states import Registration
 
 
 class Patience(NamedTuple):

@@ -14,8 +14,8 @@ from typing import Any, Final, get_args
 
 from kvpoll.sim.schedulers.messages import EngineMessage
 from kvpoll.spec.vocabulary import MESSAGES, Incarnation
-from kvpoll.statemachine.ranks.host import Destination, Request
-from kvpoll.statemachine.ranks.messages import Message
+from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.messages import Destination, Message
 
 Path = tuple[int, ...]
 

@@ -24,12 +24,13 @@ from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order_text import nodes_in, parse_line
 from kvpoll.sim.inputs.race_numbers import numbered
 from kvpoll.sim.inputs.scenario_checks import Table, scalar_forms
-from kvpoll.sim.inputs.scenario_faults import FAULT as FAULT
-from kvpoll.sim.inputs.scenario_faults import TOTAL as TOTAL
-from kvpoll.sim.inputs.scenario_faults import read_budget, read_schedule, require_nodes
+from kvpoll.sim.inputs.scenario_faults import (
+    TOTAL,
+    read_budget,
+    read_schedule,
+    require_nodes,
+)
 from kvpoll.sim.inputs.scenario_topology import read_topology
-from kvpoll.sim.inputs.scenario_workload import REQUEST as REQUEST
-from kvpoll.sim.inputs.scenario_workload import WORKLOADS as WORKLOADS
 from kvpoll.sim.inputs.scenario_workload import Workload, read_workload
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival

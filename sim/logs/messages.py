@@ -9,7 +9,6 @@ import tomllib
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll.spec.causes import GAP as GAP
 from kvpoll.spec.causes import Cause, known_causes, regex_of
 
 _NEVER_ESCAPED: Final = re.compile(r"[\w .:,()-]+")

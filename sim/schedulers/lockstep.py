@@ -15,7 +15,7 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.host import Host, replica_names
-from kvpoll.statemachine.roles import Collective
+from kvpoll.statemachine.states import Collective
 
 Then = Callable[[list[Any]], None]
 

@@ -12,7 +12,8 @@ from typing import Final, Literal, NamedTuple
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.reads import FENCED, Reads
-from kvpoll.statemachine.ranks.host import Destination, Host
+from kvpoll.statemachine.ranks.host import Host
+from kvpoll.statemachine.ranks.messages import Destination
 
 READ_S: Final = 0.025
 """A cancelled read takes this long to settle, and the rank as long to learn of a settled room."""

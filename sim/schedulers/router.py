@@ -15,7 +15,8 @@ from kvpoll.spec.vocabulary import DECLINED, DRAINING
 from kvpoll.statemachine.mapping import map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request, contacts, replica_names
-from kvpoll.statemachine.roles import Machines, Routed
+from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.states import Routed
 
 ROOM_BITS = 63
 """This router draws rooms of this many bits, as SGLang's does.

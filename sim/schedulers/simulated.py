@@ -15,8 +15,8 @@ from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import write_guard
-from kvpoll.statemachine.ranks.host import Destination, Path, PeerInstance, Plan
-from kvpoll.statemachine.ranks.messages import AnyMessage, Metadata
+from kvpoll.statemachine.ranks.host import Path, PeerInstance, Plan
+from kvpoll.statemachine.ranks.messages import AnyMessage, Destination, Metadata
 from kvpoll.statemachine.roles import Machines
 
 GENERATION_S: Final = 0.2

@@ -15,17 +15,17 @@ from kvpoll.sim.schedulers.reader import ReadRunner
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, Pair, Surveyed
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
-from kvpoll.statemachine import roles
 from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.host import Destination, Host, Request
-from kvpoll.statemachine.ranks.messages import AnyMessage
+from kvpoll.statemachine.ranks.host import Host, Request
+from kvpoll.statemachine.ranks.messages import AnyMessage, Destination
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.scheduling.room_choice import RoomChoice
+from kvpoll.statemachine.states import Queued
 
-UNQUEUED: Final = roles.Queued()
+UNQUEUED: Final = Queued()
 ROOM_IN_USE: Final = "room_in_use"
 
 OTHER_REQUEST: Final = -1

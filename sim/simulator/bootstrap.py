@@ -9,7 +9,7 @@ from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested, Surveyed
 from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
 from kvpoll.statemachine.ranks.host import HttpDetail
-from kvpoll.statemachine.roles import Registry
+from kvpoll.statemachine.states import Registry
 
 Reply = Callable[[int | str, Any], None]
 

@@ -35,7 +35,7 @@ from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
 from kvpoll.statemachine.prefill.failover import Failovers
 from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.ranks.fence import Generations
-from kvpoll.statemachine.ranks.host import Destination
+from kvpoll.statemachine.ranks.messages import Destination
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 

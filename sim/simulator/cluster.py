@@ -14,10 +14,10 @@ from kvpoll.sim.simulator.engines import DecodeEngine, Engine, PrefillEngine
 from kvpoll.sim.simulator.transport import Transport
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import Surveyed
+from kvpoll.spec.trace import Surveyed, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import share_of
-from kvpoll.statemachine.ranks.host import HttpDetail, PeerInstance, Reply, Request, engine_of
+from kvpoll.statemachine.ranks.host import HttpDetail, PeerInstance, Reply, Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
 

@@ -36,7 +36,8 @@ from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
-from kvpoll.statemachine.ranks.host import Destination, HttpDetail, Request
+from kvpoll.statemachine.ranks.host import HttpDetail, Request
+from kvpoll.statemachine.ranks.messages import Destination
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 

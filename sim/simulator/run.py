@@ -35,8 +35,7 @@ from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.simulator.ordered import Missing, Order, asks_of
 from kvpoll.sim.simulator.ordered_world import ClockedWorld, OrderedWorld
 from kvpoll.sim.simulator.sessions import send_later_turns
-from kvpoll.sim.simulator.world import EFFECT_MAX_S, World
-from kvpoll.sim.simulator.world import Enough as Enough
+from kvpoll.sim.simulator.world import EFFECT_MAX_S, Enough, World
 from kvpoll.spec.invariants import Coverage
 from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol

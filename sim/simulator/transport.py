@@ -27,8 +27,8 @@ from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.decode.reads import frees_source
-from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Writer
-from kvpoll.statemachine.ranks.messages import Status
+from kvpoll.statemachine.ranks.host import PeerInstance, Writer
+from kvpoll.statemachine.ranks.messages import Destination, Status
 
 
 class Write(NamedTuple):

@@ -25,15 +25,8 @@ from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Marked, Stream
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import (
-    Destination,
-    HttpDetail,
-    PeerInstance,
-    Reply,
-    Request,
-    Writer,
-)
-from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
+from kvpoll.statemachine.ranks.host import HttpDetail, PeerInstance, Reply, Request, Writer
+from kvpoll.statemachine.ranks.messages import AnyMessage, Destination, trace_name
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 

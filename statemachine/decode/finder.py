@@ -15,7 +15,7 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import Stalled
+from kvpoll.spec.trace import Stalled, is_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import placement
 from kvpoll.statemachine.decisions import (
@@ -30,21 +30,12 @@ from kvpoll.statemachine.decisions import (
     waits_for_http,
 )
 from kvpoll.statemachine.groups import required_layers
-from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, Sizes, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Protection, protection
-from kvpoll.statemachine.ranks.host import (
-    HttpDetail,
-    Listing,
-    Plan,
-    Problem,
-    Reply,
-    contacts,
-    is_of,
-)
+from kvpoll.statemachine.ranks.host import HttpDetail, Listing, Plan, Problem, Reply, contacts
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Resolution
+from kvpoll.statemachine.states import Local, Resolution
 
 REPEATS_MAX: Final = 3
 """A query's repeat counter stops at this value.

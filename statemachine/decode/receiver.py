@@ -15,7 +15,7 @@ from typing import ClassVar, Final, get_args
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.timers import TIMERS, limiting
-from kvpoll.spec.trace import Addressed, Fenced, Pair
+from kvpoll.spec.trace import Addressed, Fenced, Pair, engine_of, is_of
 from kvpoll.spec.vocabulary import DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
 from kvpoll.statemachine.decode import identity, receipts, repeats
@@ -28,7 +28,7 @@ from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.fence import Generations
-from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem
 from kvpoll.statemachine.ranks.messages import (
     Abort,
     AbortAck,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvpoll.spec.trace import is_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.finder import PeerRank
-from kvpoll.statemachine.ranks.host import is_of
 from kvpoll.statemachine.ranks.messages import Destination, Metadata
 from kvpoll.statemachine.ranks.rank import Rank, Repair, Trigger
 

@@ -12,9 +12,10 @@ from functools import partial
 from itertools import dropwhile
 from typing import Any, NamedTuple
 
+from kvpoll.spec.trace import engine_of
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.machine import Room
-from kvpoll.statemachine.ranks.host import Listing, PeerInstance, engine_of
+from kvpoll.statemachine.ranks.host import Listing, PeerInstance
 from kvpoll.statemachine.ranks.rank import Rank, Repair
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.decisions import believes_in_attempts
 from kvpoll.statemachine.machine import Machine
-from kvpoll.statemachine.roles import DpEntry
+from kvpoll.statemachine.states import DpEntry
 
 DISPLACED: Final = "displaced"
 

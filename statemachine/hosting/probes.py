@@ -8,7 +8,7 @@ from typing import Final
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Peer
+from kvpoll.statemachine.states import Peer
 
 NOT_LISTED: Final = 404
 

@@ -26,7 +26,7 @@ from kvpoll.statemachine.prefill.failover import Failovers, is_drain_rejection
 from kvpoll.statemachine.prefill.room_uses import REFUSED, Use, is_same_replica
 from kvpoll.statemachine.ranks.messages import Abort, Inquiry, KeepAlive
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Attempt
+from kvpoll.statemachine.states import Attempt
 
 UNUSED: Final = Attempt()
 

@@ -26,7 +26,7 @@ from kvpoll.statemachine.ranks.attempt_numbers import FORGOTTEN_MAX
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.messages import Abort, Inquiry, KeepAlive, Metadata
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Attempt
+from kvpoll.statemachine.states import Attempt
 
 NUMBERED: Final = Attempt("Numbered")
 FACTS: Final = {Metadata: "NewUsePublished", Abort: "NewUseAborted", KeepAlive: "NewUseWaits"}

@@ -14,7 +14,8 @@ from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.client import Client
-from kvpoll.statemachine.ranks.host import Destination, Host, Writer
+from kvpoll.statemachine.ranks.host import Host, Writer
+from kvpoll.statemachine.ranks.messages import Destination
 
 
 class Owner(Writer, Protocol):

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any, Final
 
+from kvpoll.spec.trace import is_of
 from kvpoll.spec.vocabulary import Incarnation, Poll, WriteOutcome
 from kvpoll.statemachine import decisions, groups
 from kvpoll.statemachine.groups import Pages
@@ -15,7 +16,6 @@ from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Dropped
-from kvpoll.statemachine.ranks.host import is_of
 from kvpoll.statemachine.ranks.messages import Destination, WriteGrant, WriteRequest
 from kvpoll.statemachine.ranks.rank import Rank
 

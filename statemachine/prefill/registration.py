@@ -15,7 +15,7 @@ from kvpoll.statemachine.prefill.conflict_relay import conflict_key
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Registration
+from kvpoll.statemachine.states import Registration
 
 REFRESH_S: Final = 4.0
 """Interval at which the requests that wait for decode are checked for a new registration."""

@@ -11,7 +11,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.machine import ABSENT, Room
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.roles import Ending
+from kvpoll.statemachine.states import Ending
 
 OPEN: Final = Ending()
 

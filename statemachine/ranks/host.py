@@ -16,14 +16,12 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import Pair, Stream
-from kvpoll.spec.trace import engine_of as engine_of
-from kvpoll.spec.trace import is_of as is_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.mapping import Mapping, Sizes
-from kvpoll.statemachine.ranks.messages import Destination as Destination
-from kvpoll.statemachine.ranks.messages import Message
-from kvpoll.statemachine.roles import Machines, Peer
+from kvpoll.statemachine.ranks.messages import Destination, Message
+from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.states import Peer
 from kvpoll.statemachine.words import RankInstance
 
 Item = TypeVar("Item")

@@ -17,7 +17,8 @@ from __future__ import annotations
 from typing import ClassVar, Final, Protocol
 
 from kvpoll.spec.bounded import put_newest
-from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance, is_of
+from kvpoll.spec.trace import is_of
+from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance
 
 FORMER_MAX: Final = 4096
 """Most replaced or ended instances to remember."""

@@ -12,7 +12,15 @@ from operator import itemgetter
 from typing import Any, ClassVar, Final, Literal, NamedTuple, final
 
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import Detail, IllegalFactRaised, LoopStopped, Pair, Stepped
+from kvpoll.spec.trace import (
+    Detail,
+    IllegalFactRaised,
+    LoopStopped,
+    Pair,
+    Stepped,
+    engine_of,
+    is_of,
+)
 from kvpoll.spec.vocabulary import DRAINING, Incarnation, Poll
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
 from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_stops, renews_deadlines
@@ -22,7 +30,7 @@ from kvpoll.statemachine.ranks import room_index
 from kvpoll.statemachine.ranks.attempt_numbers import AttemptNumbers
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import remembered_s
-from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
+from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem
 from kvpoll.statemachine.ranks.messages import AnyMessage, Goodbye, Inquiry, Leaving, Message
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN, Quarantine

@@ -393,7 +393,7 @@ def scenario_keys() -> Json:
     bundled scenarios.
     """
     from kvpoll import sim
-    from kvpoll.sim.inputs.scenario import WORKLOADS
+    from kvpoll.sim.inputs.scenario_workload import WORKLOADS
     from kvpoll.spec.protocol import load
     from kvpoll.spec.source import Source
 

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.cli import main
-from kvpoll.sim.inputs.released import TITLES, as_recorded
-from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.sim.inputs.scenario import load_scenario
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 
@@ -25,15 +24,12 @@ def store(tmp_path: Path) -> Path:
     return Path(shutil.copy(RELEASED / "decode-aborts-seeds.jsonl", tmp_path))
 
 
-def test_replay_of_a_released_trace_blames_the_protocol_and_not_the_title(
+def test_replay_of_a_released_trace_says_what_has_changed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    assert load_scenario(find("decode-aborts"), load()).title != TITLES["decode-aborts"]
     assert main(["replay", str(RELEASED / "decode-aborts.jsonl")]) == 1
-    reason = (
-        "  since the recording: the profile's state machines, decisions or timeouts have changed"
-    )
-    assert reason in capsys.readouterr().out.splitlines()
+    printed = capsys.readouterr().out
+    assert "since the recording: the scenario file has changed; the profile's state" in printed
 
 
 def test_a_released_trace_is_validated_to_its_end(capsys: pytest.CaptureFixture[str]) -> None:
@@ -42,11 +38,6 @@ def test_a_released_trace_is_validated_to_its_end(capsys: pytest.CaptureFixture[
         "explained by reference; no invariant broke (270 lines, 75 steps checked)"
         in capsys.readouterr().out
     )
-
-
-def test_only_the_recorded_digest_brings_the_old_title_back() -> None:
-    scenario = load_scenario(find("decode-aborts"), load())
-    assert as_recorded(scenario, "0123456789ab") is scenario
 
 
 def test_a_released_store_keeps_its_results_and_its_seeds_run_again(

@@ -21,7 +21,6 @@ CALLED_PAGES_FREE = [
     "PrefillEndpoint/members/admit: parameter on_pages_free is gone",
     "Settings/members/on_pages_free is gone",
     "Settings: parameter on_pages_free is gone",
-    "Settings: parameter allowed_prefills is no longer at position 27",
     *(
         f"{side}Transfer/members/{name} is gone"
         for side in ("", "Prefill", "Decode")
@@ -29,12 +28,25 @@ CALLED_PAGES_FREE = [
     ),
 ]
 
+WITHOUT_EFFECT = [
+    "DecodeTransfer/members/publish: parameter row is gone",
+    "Settings/members/destinations is gone",
+    *(
+        f"transports.interface.Caps: parameter {name} is gone"
+        for name in ("*released", "cancel", "copies_max")
+    ),
+    *(f"Settings: parameter {name} is gone" for name in ("rules", "destinations")),
+    "Settings: parameter http_port is no longer at position 24",
+    "Settings: parameter skip_checks is no longer at position 25",
+    "Settings: parameter allowed_prefills is no longer at position 27",
+]
+
 INTENDED: dict[str, list[str]] = {
     "python_api": [
         "/kvpoll.proof.PropertyResult/members/is_warning is gone",
         "/kvpoll.proof.PropertyResult: parameter is_warning is gone",
         "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
-        *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE),
+        *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE + WITHOUT_EFFECT),
         *(f"/{name} is gone" for name in PINNED["python_api"] if name.startswith(OLD_PATHS)),
     ],
     "json_keys": [
@@ -42,7 +54,12 @@ INTENDED: dict[str, list[str]] = {
         "/prove/keys: tables[].properties[].is_warning: boolean is gone",
     ],
     "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
-    "integration": ["/environment: KVPOLL_ON_PAGES_FREE is gone"],
+    "integration": [
+        "/environment: KVPOLL_ON_PAGES_FREE is gone",
+        "/extras: bench is gone",
+        "/extras: runtime is gone",
+    ],
+    "returned": ["/Stage.expect_exactly: parameter said is gone"],
 }
 """By part of the snapshot, the differences that are meant, as the test below prints them.
 

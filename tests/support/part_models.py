@@ -20,10 +20,10 @@ from kvpoll.statemachine.hosting.serials import FORMER_S, Serials
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.ranks.host import Listing, PeerInstance
 from kvpoll.statemachine.ranks.timers import SLICE, Timers
-from kvpoll.statemachine.roles import Peer, Registry
 from kvpoll.statemachine.scheduling.pins import FailedLoads, Pins
 from kvpoll.statemachine.scheduling.room_choice import Arrival, RoomChoice, RoomOwners
 from kvpoll.statemachine.scheduling.verdicts import Verdicts, own_verdict
+from kvpoll.statemachine.states import Peer, Registry
 
 PROFILE = load().changed(load().profile("reference"), (), {"heartbeat_retry_s": 1})
 

@@ -11,7 +11,8 @@ from types import SimpleNamespace
 import torch
 
 from kvpoll.fuzzing.checks import tags
-from kvpoll.fuzzing.sglang import host, launch, model, options, rank
+from kvpoll.fuzzing.sglang import launch, model, options, rank
+from kvpoll.fuzzing.system.rebinding import around
 from kvpoll.harness.servers import cpu_attention, cpu_drafts
 
 DRAFT_TOKENS = 4
@@ -33,12 +34,12 @@ def install():
     arguments = import_module("sglang.srt.arg_groups.speculative_hook")
     arguments._disable_overlap_schedule_for_cpu = lambda server_args: None
     import_module("sglang.srt.managers.overlap_utils").gather_spec_extras = _gather
-    host.around(options, "flags", _flags)
+    around(options, "flags", _flags)
     model.Shell.get_embed_and_head = lambda self: (torch.zeros(1), torch.zeros(1))
     model.Shell.set_embed_and_head = lambda self, embed, head: None
     model.Shell.hot_token_id = None
-    host.around(rank.ModelRunner, "forward", _forward)
-    host.around(model.Model, "_compute", _compute)
+    around(rank.ModelRunner, "forward", _forward)
+    around(model.Model, "_compute", _compute)
 
 
 def _gather(rows, *buffers):

@@ -15,7 +15,7 @@ from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
 from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY, INJECTED, INTERCHANGEABLE
 from kvpoll.statemachine.decisions import tells_failure
-from kvpoll.statemachine.machine import Local
+from kvpoll.statemachine.states import Local
 
 pytestmark = pytest.mark.skipif(
     None in (native.compiled, frozen.compiled), reason="installed without a C compiler"

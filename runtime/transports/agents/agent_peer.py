@@ -35,7 +35,7 @@ from kvpoll.runtime.transports.plans.ranges import Planned, Space
 from kvpoll.runtime.transports.plans.whole import WholePlan
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
-from kvpoll.statemachine.ranks.host import engine_of
+from kvpoll.spec.trace import engine_of
 
 SCRATCH_BYTES: Final = 128
 """Bytes that a connection test reads. Over mlx5, UCX cannot read 64 or fewer from a GPU."""

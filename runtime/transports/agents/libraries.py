@@ -15,7 +15,7 @@ from types import ModuleType
 from typing import NamedTuple
 
 from kvpoll.runtime.transports import NAMES, properties_of
-from kvpoll.runtime.transports.properties import Library as Library
+from kvpoll.runtime.transports.properties import Library
 
 _log = logging.getLogger("kvpoll.runtime")
 

@@ -43,7 +43,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.runtime.system.addresses import advertised, resolve
-from kvpoll.runtime.system.linux import leave_network as leave_network
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.libraries import release_of, warn_if_newer
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
@@ -53,7 +52,6 @@ from kvpoll.runtime.transports.mooncake.agent import Descriptor, MooncakeAgent
 from kvpoll.runtime.transports.mooncake.batches import ADMISSIONS, BATCH_RANGES, QUEUE
 from kvpoll.runtime.transports.mooncake.properties import PROPERTIES
 from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport
-from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writing.descriptors import Body
 from kvpoll.spec.causes import known_causes
 
@@ -105,7 +103,6 @@ class MooncakeTransport(TwoPathTransport):
     depth = 2
     keeps_connections = True
 
-    @accepts_retired_options
     def __init__(
         self,
         node: str,

@@ -60,7 +60,6 @@ from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
 from kvpoll.runtime.transports.nixl.agent_pool import AgentPool
 from kvpoll.runtime.transports.nixl.properties import PROPERTIES
 from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
-from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writing.descriptors import Body
 
 BYPASSES: Final = {
@@ -117,7 +116,6 @@ class NixlTransport(TwoPathTransport):
     depth = 2
     read_advice = "; UCX needs RDMA, CUDA IPC, or fabric memory within one NVLink domain"
 
-    @accepts_retired_options
     def __init__(
         self,
         node: str,

@@ -22,11 +22,11 @@ from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.checking_peer import CheckingPeer, Read, ReadSource
 from kvpoll.runtime.transports.reading.offers import Offer
 from kvpoll.runtime.transports.tcp import wire
-from kvpoll.runtime.transports.tcp.owner import REVOKED, Invalid, Receiver, ReceivingLane
+from kvpoll.runtime.transports.tcp.owner import Invalid, Receiver, ReceivingLane
 from kvpoll.runtime.transports.writing.descriptors import decode
 from kvpoll.runtime.transports.writing.posting import PostedWrites
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decode.reads import FENCED, Reads
+from kvpoll.statemachine.decode.reads import FENCED, REVOKED, Reads
 
 SIGN_OF_LIFE_S: Final = 0.5
 """Interval of the signs of life that prefill gets while a read makes progress."""

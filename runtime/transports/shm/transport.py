@@ -26,7 +26,6 @@ from kvpoll.runtime.transports.interface import (
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.properties import Properties
-from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.shm.memory import allocate, as_array, as_tensor, seal
 from kvpoll.runtime.transports.shm.owner import Listener
 from kvpoll.runtime.transports.shm.wire import FILES_MAX, Descriptor
@@ -61,7 +60,6 @@ class ShmTransport(PostingTransport[ShmPeer]):
     form = Descriptor
     allocate = staticmethod(allocate)
 
-    @accepts_retired_options
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake)
         self._on_death = on_death

@@ -51,7 +51,7 @@ from kvpoll.runtime.transports.writing.descriptors import (
 from kvpoll.runtime.transports.writing.discards import Discards
 from kvpoll.runtime.transports.writing.writer_thread import accept
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decode.reads import REVOKED as REVOKED
+from kvpoll.statemachine.decode.reads import REVOKED
 
 _RETIRE_LIMIT_S: Final = 2.0
 """How long to wait for the thread of a connection that is being replaced or evicted."""

@@ -47,7 +47,6 @@ from kvpoll.runtime.transports.plans.compact import Grid, Placed
 from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.plans.whole import WholePlan, pack_grid
 from kvpoll.runtime.transports.properties import Properties
-from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp import wire
 from kvpoll.runtime.transports.tcp.owner import Lane, Receiver, ReceivingLane
 from kvpoll.runtime.transports.tcp.payload import Payload
@@ -478,7 +477,6 @@ class TcpTransport(PostingTransport[TcpPeer]):
     caps = Caps(one_sided=False, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = wire.Descriptor
 
-    @accepts_retired_options
     def __init__(
         self,
         node: str,

@@ -28,8 +28,8 @@ from kvpoll.spec.trace import Committed, GivenUp, Pair, Surveyed, engine_of
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import Destination, Request, Writer
-from kvpoll.statemachine.ranks.messages import AnyMessage
+from kvpoll.statemachine.ranks.host import Request, Writer
+from kvpoll.statemachine.ranks.messages import AnyMessage, Destination
 
 HEARTBEATS_PER_LEASE: Final = 6
 EXTENSION: Final = 2 / 3

@@ -16,7 +16,8 @@ from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.sim.simulator.transport import Transport, Write
 from kvpoll.spec.trace import LoopStopped, Pair, WriteLanded, WritePosted, WriteSettled, engine_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
-from kvpoll.statemachine.ranks.host import Destination, Host, Writer
+from kvpoll.statemachine.ranks.host import Host, Writer
+from kvpoll.statemachine.ranks.messages import Destination
 
 Copied = tuple[tuple[Pair, int], ...]
 """Names the request, and the page of its prompt, for each page that a transfer has read."""

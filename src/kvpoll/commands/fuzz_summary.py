@@ -10,7 +10,7 @@ from typing import Final
 
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.fuzzing.findings.finding import Finding
-from kvpoll.fuzzing.findings.markdown import headline
+from kvpoll.fuzzing.findings.titles import headline
 from kvpoll.fuzzing.searching.report import Report, SweptStage
 
 FILES_SHOWN: Final = 25

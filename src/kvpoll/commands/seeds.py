@@ -13,10 +13,12 @@ from kvpoll.commands.screen import DEFECT, INTERRUPTED, Screen, plural, seconds
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_checked
 from kvpoll.compat.stores import open_released_store
-from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
+from kvpoll.sim.campaigns.campaign import played
 from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.ray_campaign import played_on_ray
 from kvpoll.sim.campaigns.seed_file import open_store
+from kvpoll.sim.campaigns.seed_store import CRASHED, Record
+from kvpoll.sim.campaigns.seed_summary import section_summary, summary
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.outcomes.run_checks import conclude_seeds, unfired_in_seeds
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom

@@ -15,10 +15,9 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.sim.campaigns.campaign import CRASHED, Record
 from kvpoll.sim.campaigns.plan import SWARM, Prepared
 from kvpoll.sim.campaigns.seed_file import append_to
-from kvpoll.sim.campaigns.seed_store import Section
+from kvpoll.sim.campaigns.seed_store import CRASHED, Record, Section
 from kvpoll.spec.source import BadInput
 
 Opened = tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]

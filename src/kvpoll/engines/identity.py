@@ -23,7 +23,6 @@ from kvpoll.engines.weights.file_weights import Update as Update
 from kvpoll.engines.weights.file_weights import Weights as Weights
 from kvpoll.engines.weights.file_weights import adapter_weights as adapter_weights
 from kvpoll.engines.weights.file_weights import weights_digest as weights_digest
-from kvpoll.runtime.pools.aux_row import STAMP_BYTES as STAMP_BYTES
 
 STAMPED: Final = ("weights of the model",)
 """For ``Layout.stamped``, which must not be empty in an engine that sends stamps."""

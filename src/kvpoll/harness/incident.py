@@ -31,7 +31,7 @@ from kvpoll.harness.servers.server import Pair, Refused, Server, Tokens, prompt
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.control.plane import ControlPlane
-from kvpoll.runtime.hosting.host import server_name
+from kvpoll.runtime.hosting.lookups import server_name
 from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.inputs.faults import Fault
@@ -40,9 +40,9 @@ from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.fault_targets import SlowableCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
+from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode, engine_of
 from kvpoll.spec.vocabulary import NOBODY
-from kvpoll.statemachine.ranks.host import Request, engine_of
+from kvpoll.statemachine.ranks.host import Request
 
 MOMENT: Final = {"event": "Reserved", "node": "D0"}
 """The one event that can be seen from outside: decode has memory for a request."""

@@ -416,10 +416,6 @@ class RealRun(Run):
         require_topology(self.scenario)
 
 
-Staging = RealRun
-"""Its name in earlier releases."""
-
-
 def _with_capped_pool(shape: EngineShape) -> EngineShape:
     return replace(shape, kv_pages=min(shape.kv_pages, KV_PAGES_MAX))
 

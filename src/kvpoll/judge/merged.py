@@ -32,8 +32,8 @@ from kvpoll.spec.trace import (
     WritePosted,
     WriteSettled,
     decode,
+    engine_of,
 )
-from kvpoll.statemachine.ranks.host import engine_of
 
 
 class Tail:

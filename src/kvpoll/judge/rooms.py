@@ -18,7 +18,8 @@ from typing import Any, Final, NamedTuple
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Event, NodeStarted, NodeStopped, Stepped
 from kvpoll.spec.vocabulary import Fact, Incarnation
-from kvpoll.statemachine.machine import IllegalFact, Local, Room, RoomMachine
+from kvpoll.statemachine.machine import IllegalFact, Room, RoomMachine
+from kvpoll.statemachine.states import Local
 
 BITS_MAX: Final = 4096
 """The largest accepted index of a peer rank, which bounds the memory of a rank mask."""

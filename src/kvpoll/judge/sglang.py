@@ -48,7 +48,8 @@ from kvpoll.spec.evidence.safety import SuccessWithoutPages
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Stepped, Violated
 from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Poll
-from kvpoll.statemachine.machine import ABSENT, IllegalFact, Local, Room, RoomMachine
+from kvpoll.statemachine.machine import ABSENT, IllegalFact, Room, RoomMachine
+from kvpoll.statemachine.states import Local
 
 PROFILE: Final = "sglang-0.5.23"
 """The profile that such a trace is checked against by default."""

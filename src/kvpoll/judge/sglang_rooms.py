@@ -9,7 +9,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.machine import Local, Room
+from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.states import Local
 
 REPORTS_MAX: Final = 4096
 """The most status reports that are kept for one room until the table shows their effect."""

@@ -65,7 +65,7 @@ if "pytest" in sys.modules:
     )
 
 NotConforming = AssertionError
-"""What a failed conformance check raises. The first release had a class of its own for it."""
+"""What a failed conformance check raises."""
 
 
 if not TYPE_CHECKING:  # A type checker would accept every misspelled name.

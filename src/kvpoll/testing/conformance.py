@@ -112,15 +112,15 @@ class Stage:
         assert progress == DONE, f"a valid write must complete and settle: it is {progress}"
         self.expect_exactly(copies, "done")
 
-    def expect_exactly(self, copies: Ranges, state: str = "done", *, said: str = "") -> None:
+    def expect_exactly(self, copies: Ranges, state: str = "done") -> None:
         """Assert that the owner holds the bytes of these copies, and no others.
 
-        state: the write's state, for the message. ``said`` is its name until 0.7.0.
+        state: the write's state, for the message.
         """
         wrong, strayed = self.owner.damage(PATTERN_SEED, self.nbytes, copies)
         assert not strayed, f"only the posted ranges may change: {strayed} bytes outside them did"
         assert not wrong, (
-            f"every byte must be in place when a write is {said or state}: "
+            f"every byte must be in place when a write is {state}: "
             f"{wrong} bytes are wrong or missing"
         )
 

@@ -208,11 +208,9 @@ class Party:
 
     def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
         """Publish the memory below an offset, by default all, for this incarnation."""
-        # A transport written for the first release accepts everything.
-        if hasattr(self._started, "accept"):
-            self._started.accept(
-                incarnation, lambda target, nbytes: bool((target + nbytes <= below).all())
-            )
+        self._started.accept(
+            incarnation, lambda target, nbytes: bool((target + nbytes <= below).all())
+        )
 
     def call_transport(self, method: str, *arguments: Any) -> Any:
         """Call a method of the transport whose arguments and result are plain data."""

@@ -15,7 +15,8 @@ from tools.differential import SETTINGS, compare, generate
 from kvpoll.harness import real_run
 from kvpoll.harness.cluster import launcher, process
 from kvpoll.runtime.api.rank_client import RankClient
-from kvpoll.runtime.api.transfer import KVPoll, Transfer
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.api.transfer_state import KVPoll
 
 EPISODES = {
     "reference": ("write_partial", "burst"),

@@ -56,13 +56,13 @@ class Plot(NamedTuple):
 
 def _draw_bars(axes: Axes, title: str, series: dict[str, Bars]) -> None:
     """Draw two series of horizontal bars with their values. The keys are the legend's entries."""
-    from kvpoll.reports.drawing import style
+    from kvpoll.reports.drawing import palette
 
     labels: list[str] = []
     for bars in series.values():
         labels += [label for label in bars if label not in labels]
     offsets = (-BAR_HEIGHT / 2, BAR_HEIGHT / 2)
-    colors = (style.BLUE, style.ORANGE)
+    colors = (palette.BLUE, palette.ORANGE)
     for name, offset, color in zip(series, offsets, colors, strict=True):
         positions = [labels.index(label) + offset for label in series[name]]
         values = list(series[name].values())
@@ -112,11 +112,11 @@ def _fill_peers(figure: Figure, rows: Sequence[Row]) -> None:
 
 
 def _draw_by_peers(axes: Axes, title: str, rows: Sequence[Row]) -> None:
-    from kvpoll.reports.drawing import style
+    from kvpoll.reports.drawing import palette
 
     counts = [_peer_count(row) for row in rows]
     values = [row.value or 0 for row in rows]
-    axes.plot(counts, values, "o-", color=style.BLUE, markersize=4)
+    axes.plot(counts, values, "o-", color=palette.BLUE, markersize=4)
     axes.set(
         title=title, xlabel="prefill ranks that it has had KV from", ylim=(0, 1.3 * max(values))
     )

@@ -25,7 +25,8 @@ from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
 from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.inputs.topology import TRANSPORTS
-from kvpoll.sim.simulator.run import Enough, Run
+from kvpoll.sim.simulator.run import Run
+from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, Profile, load
 from kvpoll.spec.trace import Stream, Violated

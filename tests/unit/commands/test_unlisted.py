@@ -8,9 +8,7 @@ from support import processes
 
 from kvpoll import sim
 from kvpoll.cli import main
-from kvpoll.sim.inputs.released import as_recorded
-from kvpoll.sim.inputs.scenario import find, load_scenario
-from kvpoll.spec.protocol import load
+from kvpoll.sim.inputs.scenario import find
 
 LISTED = 'follows = ["L1", "L2", "L8", "L9", "L10", "O2"]'
 
@@ -78,8 +76,3 @@ def test_the_pytest_plugin_shows_it_and_fails_only_on_request(tolerant, options,
         "-m", "pytest", "-p", "kvpoll.testing.plugin", tolerant, *strict, *options
     )
     assert "also broke L9" in processes.run(command, status=status).stdout
-
-
-def test_a_trace_of_a_scenario_that_listed_only_the_wildcard_still_replays():
-    scenario = load_scenario(find("sglang-30937"), load())
-    assert as_recorded(scenario, "1316f73f0136").digest == "1316f73f0136"

@@ -20,12 +20,13 @@ import torch
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 
 from kvpoll.engines import identity, options
-from kvpoll.engines.identity import STAMP_BYTES, STAMPED
+from kvpoll.engines.identity import STAMPED
 from kvpoll.engines.weights.comparison import LABEL_THEM, NAME_THEM
 from kvpoll.engines.weights.ranks import EVERYTHING, Share
 from kvpoll.engines.weights.stamps import Adapter, Weights, has_prompt
 from kvpoll.engines.weights.tensors import Loaded, sample
 from kvpoll.runtime import KVPoll, TransferError
+from kvpoll.runtime.pools.aux_row import STAMP_BYTES
 from kvpoll.spec.source import BadInput
 
 Tensors = dict[str, torch.Tensor]

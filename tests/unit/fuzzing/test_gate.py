@@ -24,7 +24,8 @@ from kvpoll.fuzzing.api import replay_all
 from kvpoll.fuzzing.case import Abort, Case, Fault, Request, Wait
 from kvpoll.fuzzing.findings.causes import Cause
 from kvpoll.fuzzing.findings.known import add_known
-from kvpoll.fuzzing.findings.markdown import headline, report
+from kvpoll.fuzzing.findings.markdown import report
+from kvpoll.fuzzing.findings.titles import headline
 from kvpoll.testing import replay
 
 FAILED = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))

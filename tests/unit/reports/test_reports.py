@@ -36,8 +36,9 @@ from kvpoll.reports import (
     warp,
     wilson,
 )
-from kvpoll.reports.drawing import style
-from kvpoll.reports.drawing.reading import Arrow, Bar, arrows, axes_of, findings, lane_order, lanes
+from kvpoll.reports.drawing import palette, style
+from kvpoll.reports.drawing.reading import Arrow, Bar, arrows, axes_of, findings, lanes
+from kvpoll.reports.drawing.timeline import lane_order
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -460,8 +461,8 @@ def test_a_trace_without_requests_is_drawn_as_such(tmp_path: Path) -> None:
 def test_names_that_the_palette_does_not_know_are_neutral_and_still_drawn(tmp_path: Path) -> None:
     s = happy()
     s.step(0.455, "D0", "Odd", "Parked", "Pinned")
-    assert style.poll_look("Parked") == style.neutral_look("Parked")
-    assert style.poll_look("Absent") is None and style.lease_look("Unreserved") is None
+    assert palette.poll_look("Parked") == palette.neutral_look("Parked")
+    assert palette.poll_look("Absent") is None and palette.lease_look("Unreserved") is None
     assert ("poll", "Parked") in {(bar.machine, bar.state) for bar in bars(s.done(), s.pair)}
     assert (
         draw([Panel("", "", s.done())], tmp_path / "odd.png", "unknown names").stat().st_size
@@ -559,7 +560,7 @@ def test_a_segment_knows_whether_it_enters_a_box(segment: style.Segment, enters:
 
 
 def test_every_poll_state_has_its_own_colour_and_short_name() -> None:
-    looks = [look for look in style.POLL_LOOKS.values() if look is not None]
+    looks = [look for look in palette.POLL_LOOKS.values() if look is not None]
     assert (
         len({look.fill for look in looks}) == len({look.short for look in looks}) == len(looks) == 7
     )

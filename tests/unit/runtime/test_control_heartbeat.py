@@ -8,7 +8,7 @@ import pytest
 from support.peer_stage import Observer
 
 from kvpoll.statemachine.ranks.host import Listing
-from kvpoll.statemachine.roles import Peer
+from kvpoll.statemachine.states import Peer
 
 LOST = ("suspected", "P0", 0)
 

@@ -30,7 +30,8 @@ from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.prefill.chunks import Chunks
 from kvpoll.statemachine.ranks import messages
-from kvpoll.statemachine.ranks.host import Destination, Listing
+from kvpoll.statemachine.ranks.host import Listing
+from kvpoll.statemachine.ranks.messages import Destination
 from kvpoll.statemachine.ranks.peers import PeerTable
 
 PROTOCOL = load()

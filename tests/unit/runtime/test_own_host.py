@@ -17,14 +17,8 @@ from support.endpoint_stage import LAYOUT
 
 from kvpoll.runtime import DecodeEndpoint, Settings
 from kvpoll.runtime.system import own_host
-from kvpoll.runtime.system.own_host import (
-    begin_life,
-    has_ended,
-    is_loopback,
-    next_epoch,
-    own_secret,
-    own_token,
-)
+from kvpoll.runtime.system.addresses import is_loopback
+from kvpoll.runtime.system.own_host import begin_life, has_ended, next_epoch, own_secret, own_token
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import Incarnation
 

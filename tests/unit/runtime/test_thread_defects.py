@@ -27,6 +27,7 @@ from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.hosting.guard import Guard
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system import threads
+from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.plans.whole import WholePlan
 from kvpoll.runtime.transports.shm import owner as shm_owner
 from kvpoll.runtime.transports.shm import writer as shm_writer
@@ -333,10 +334,13 @@ def test_a_fence_that_raises_is_not_taken_as_proof(
     fault: Fault, error: type[BaseException]
 ) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
-        transport, results = (
-            SimpleNamespace(caps=endpoint.transport.caps, can_fence=True, close_generation=abs),
-            queue.Queue(),
-        )
+
+        class Fencing(SimpleNamespace):
+            def capabilities(self) -> Capabilities:
+                return Capabilities(fence=self)
+
+        transport = Fencing(caps=endpoint.transport.caps, close_generation=abs)
+        results = queue.Queue()
         guard = Guard(endpoint.host.loop, transport)
         fault.inject(transport, "close_generation", "kvpoll-fence", error)
         guard.close(0, results.put)

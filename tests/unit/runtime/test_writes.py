@@ -12,7 +12,7 @@ from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.transports.interface import PENDING, Progress
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination
+from kvpoll.statemachine.ranks.messages import Destination
 
 
 class Still:

@@ -10,7 +10,7 @@ import pytest
 from unit.statemachine.room_stories import PROTOCOL, REFERENCE, SGLANG, spelled
 
 from kvpoll.statemachine import STARTS, IllegalFact, Machines
-from kvpoll.statemachine.roles import Collective, Peer, Registration, Registry, Resolution, Routed
+from kvpoll.statemachine.states import Collective, Peer, Registration, Registry, Resolution, Routed
 
 Step = tuple[str, Any, Any, str]
 """A fact, its detail, the whole state after it, and the actions."""

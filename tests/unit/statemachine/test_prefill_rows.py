@@ -10,7 +10,8 @@ from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.trace import HealthReported
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks import messages
-from kvpoll.statemachine.ranks.host import Destination, Listing
+from kvpoll.statemachine.ranks.host import Listing
+from kvpoll.statemachine.ranks.messages import Destination
 
 
 class Scene(Stage):

@@ -7,7 +7,7 @@ from support.sim_stage import A, Stage
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.prefill.backlog import EARLY_MAX
 from kvpoll.statemachine.ranks import messages
-from kvpoll.statemachine.ranks.host import Destination
+from kvpoll.statemachine.ranks.messages import Destination
 
 NEXT = Incarnation(A.room, 1, 0)
 

@@ -12,7 +12,8 @@ from kvpoll.sim.schedulers.messages import Work
 from kvpoll.spec.trace import Answered, Fenced, HealthReported, Released, Requested, Sent, Stepped
 from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.host import Destination, Request
+from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.messages import Destination
 
 PAGES = 4
 

@@ -14,12 +14,13 @@ from kvpoll.statemachine import agreement, decisions, groups
 from kvpoll.statemachine.agreement import SUCCESS, Decision, Report, Ring
 from kvpoll.statemachine.decode.reads import frees_source
 from kvpoll.statemachine.hosting.dp_table import FOR_FAILOVER, FOR_LATE_LEG, DpTable
-from kvpoll.statemachine.machine import IllegalFact, Local, Machine, Room, RoomMachine
+from kvpoll.statemachine.machine import IllegalFact, Machine, Room, RoomMachine
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.fence import write_guard
 from kvpoll.statemachine.ranks.host import contacts
-from kvpoll.statemachine.roles import Ending, Machines, Registration, Routed
+from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.states import Ending, Local, Registration, Routed
 from kvpoll.statemachine.view import as_transitions
 from kvpoll.statemachine.words import GUARDS, observe
 

@@ -10,8 +10,8 @@ from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import awaits_prefill
-from kvpoll.statemachine.machine import Local, Machine, Room, RoomMachine
-from kvpoll.statemachine.roles import Attempt, Peer
+from kvpoll.statemachine.machine import Machine, Room, RoomMachine
+from kvpoll.statemachine.states import Attempt, Local, Peer
 
 REFERENCE = load().profile("reference")
 OWN = Incarnation(7, 0, 0)

@@ -13,8 +13,9 @@ from kvpoll.commands.options import counted
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, VIOLATED, Screen
 from kvpoll.compat.stores import Database, record_of_row, row_of_record
-from kvpoll.sim.campaigns.campaign import CRASHED, Record, summary
 from kvpoll.sim.campaigns.plan import SWARM, simulator_digest
+from kvpoll.sim.campaigns.seed_store import CRASHED, Record
+from kvpoll.sim.campaigns.seed_summary import summary
 from kvpoll.sim.inputs.faults import kinds
 from kvpoll.spec.file_access import has_gzip_name
 from kvpoll.spec.invariants.coverage import coverage_json

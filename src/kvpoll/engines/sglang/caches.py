@@ -45,8 +45,8 @@ from kvpoll.engines.sglang.groups import (
 from kvpoll.engines.sglang.updates import served, was_watched
 from kvpoll.engines.weights import stamps
 from kvpoll.runtime import KVPool, Layout
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.layout import ELEMENT_BYTES
+from kvpoll.runtime.pools.aux_row import STAMP_BYTES
+from kvpoll.runtime.pools.layout import ELEMENT_BYTES, ROW_BYTES
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ def adopt(
     for group in groups:
         for layer, address in group.addresses.items():
             planes[layer, group.layout.parts[0]] = _plane(group, address)
-    row_bytes = ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens) + identity.STAMP_BYTES
+    row_bytes = ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens) + STAMP_BYTES
     layout = replace(
         groups[0].layout,
         more=tuple(group.layout for group in groups[1:]),

@@ -25,8 +25,8 @@ from kvpoll.engines.vllm import block_sizes, kinds, releases
 from kvpoll.engines.vllm.heads import Heads
 from kvpoll.engines.vllm.kinds import Blocks, Kind
 from kvpoll.runtime import KVPool, Layout
-from kvpoll.runtime.pools.aux_row import ROW_BYTES
-from kvpoll.runtime.pools.layout import BLOCK_SIZE, DISTINCT_HEADS, LAYERS_MAX
+from kvpoll.runtime.pools.aux_row import STAMP_BYTES
+from kvpoll.runtime.pools.layout import BLOCK_SIZE, DISTINCT_HEADS, LAYERS_MAX, ROW_BYTES
 from kvpoll.runtime.pools.side_stream import SideStream
 from kvpoll.spec.source import BadInput
 
@@ -169,7 +169,7 @@ class Caches:
             self._parts[0].layout,
             more=tuple(part.layout for part in self._parts[1:]),
             rows=ROWS,
-            row_bytes=ROW_BYTES + payload_bytes + identity.STAMP_BYTES,
+            row_bytes=ROW_BYTES + payload_bytes + STAMP_BYTES,
             stamped=identity.STAMPED,
             model=f"{num_layers} layers, {quantized}vLLM {releases.version()}",
             traits=(*model, *self._traits.items(), *self._parts[0].layout.traits),

@@ -21,8 +21,7 @@ from kvpoll.fuzzing.findings.finding import FORMATS, Finding
 from kvpoll.fuzzing.findings.outcomes import is_probe
 from kvpoll.fuzzing.findings.symptoms import broken_rule
 from kvpoll.fuzzing.findings.timeline import room_of, timeline
-from kvpoll.fuzzing.findings.titles import headline as headline
-from kvpoll.fuzzing.findings.titles import title_of
+from kvpoll.fuzzing.findings.titles import headline, title_of
 from kvpoll.spec import RELEASE, trace
 from kvpoll.spec.node_name import NodeName
 

@@ -14,7 +14,8 @@ from importlib import import_module
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from kvpoll.fuzzing.libraries.fabric import Port, Ranges, Transfer
+from kvpoll.fuzzing.checks.memory import Ranges
+from kvpoll.fuzzing.libraries.fabric import Port, Transfer
 from kvpoll.fuzzing.virtual.kernel import (
     Process,
     Signal,

@@ -21,8 +21,7 @@ from numpy.typing import NDArray
 
 from kvpoll.fuzzing.case import KINDS, Fault
 from kvpoll.fuzzing.checks import sources
-from kvpoll.fuzzing.checks.memory import Memory
-from kvpoll.fuzzing.checks.memory import Ranges as Ranges
+from kvpoll.fuzzing.checks.memory import Memory, Ranges
 from kvpoll.fuzzing.virtual.kernel import (
     Kernel,
     Signal,

@@ -10,7 +10,8 @@ from typing import Final
 
 import numpy as np
 
-from kvpoll.fuzzing.libraries.fabric import Port, Ranges, Rows, Transfer, is_registered
+from kvpoll.fuzzing.checks.memory import Ranges
+from kvpoll.fuzzing.libraries.fabric import Port, Rows, Transfer, is_registered
 from kvpoll.fuzzing.libraries.interface import (
     BLOCKS,
     LOCAL,

@@ -17,7 +17,8 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from kvpoll.fuzzing.libraries.fabric import Fabric, Port, Ranges, is_registered
+from kvpoll.fuzzing.checks.memory import Ranges
+from kvpoll.fuzzing.libraries.fabric import Fabric, Port, is_registered
 from kvpoll.fuzzing.libraries.interface import (
     Behavior,
     interface,

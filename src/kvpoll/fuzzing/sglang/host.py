@@ -26,8 +26,7 @@ import torch
 
 from kvpoll.engines.sglang import hooks
 from kvpoll.fuzzing.sglang import collectives, options
-from kvpoll.fuzzing.system.rebinding import around as around
-from kvpoll.fuzzing.system.rebinding import rebind
+from kvpoll.fuzzing.system.rebinding import around, rebind
 from kvpoll.fuzzing.virtual import private
 from kvpoll.fuzzing.virtual.kernel import running
 from kvpoll.harness.servers import cpu_kernels

@@ -17,6 +17,7 @@ from kvpoll.fuzzing import limits
 from kvpoll.fuzzing.case import Case, Node
 from kvpoll.fuzzing.given import parse_flags
 from kvpoll.fuzzing.sglang import events, hicache, host, options
+from kvpoll.fuzzing.system.rebinding import around
 from kvpoll.fuzzing.virtual import private
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendClasses, BackendConformance
@@ -51,7 +52,7 @@ def install(suite: BackendConformance, classes: BackendClasses) -> None:
     events.install()
     hicache.install()
     _substitute_classes(suite, classes)
-    host.around(scheduler.Scheduler, "run_event_loop", _leave_launcher)
+    around(scheduler.Scheduler, "run_event_loop", _leave_launcher)
     # A scheduler that fails signals its parent, which here is the fuzzer.
     scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)
 
@@ -82,10 +83,10 @@ def _substitute_classes(suite: BackendConformance, classes: BackendClasses) -> N
             return built_in
         return getattr(substitutes, part.value, built_in)
 
-    host.around(classes.manager, "__init__", init_manager)
+    around(classes.manager, "__init__", init_manager)
     users = ("disaggregation.prefill", "disaggregation.decode", "managers.disagg_service")
     for module in host.modules(*users):
-        host.around(module, "get_kv_class", get_kv_class)
+        around(module, "get_kv_class", get_kv_class)
 
 
 def has(feature: options.Feature) -> bool:

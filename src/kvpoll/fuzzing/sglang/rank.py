@@ -22,6 +22,7 @@ from kvpoll.fuzzing.sglang import (
 )
 from kvpoll.fuzzing.sglang.host_pools import HostPools
 from kvpoll.fuzzing.sglang.pools import Pools
+from kvpoll.fuzzing.system.rebinding import around
 from kvpoll.fuzzing.virtual import private
 from kvpoll.spec import trace
 from kvpoll.testing.backend import BackendConformance
@@ -319,9 +320,9 @@ def install(suite: BackendConformance) -> None:
         for name, method in transfers.hooks_for(transfer_class)
     ]
     for owner, name, method in scheduler_hooks:
-        host.around(owner, name, functools.partial(_call_on_rank, method))
+        around(owner, name, functools.partial(_call_on_rank, method))
     for owner, name, method in transfer_hooks:
-        host.around(owner, name, functools.partial(_call_on_transfers, method))
+        around(owner, name, functools.partial(_call_on_transfers, method))
 
 
 def _call_on_rank(method: host.Hook, /, *args: object, **kwargs: object) -> object:

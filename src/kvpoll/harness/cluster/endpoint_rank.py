@@ -11,7 +11,8 @@ from functools import partial
 from typing import Any, cast
 
 from kvpoll.harness.cluster.endpoints import ClusterDecode, ClusterPrefill, rid_of
-from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.api.transfer_state import KVPoll, TransferError
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.sim.schedulers.scheduled_rank import AuxRows, OverdueTimers, RouteLookups
 from kvpoll.spec.trace import Pair

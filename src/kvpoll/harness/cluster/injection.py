@@ -20,9 +20,9 @@ import msgspec
 from kvpoll.harness.cluster.channel import Command, Notice, decode_command, notify_launcher
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
+from kvpoll.runtime.transports.capabilities import Capabilities, capabilities_of
 from kvpoll.runtime.transports.interface import PENDING, Copies, Progress, Tag
-from kvpoll.spec.trace import EVENTS, Event, Lost, covers, encode
-from kvpoll.statemachine.ranks.host import engine_of
+from kvpoll.spec.trace import EVENTS, Event, Lost, covers, encode, engine_of
 
 if TYPE_CHECKING:
     from kvpoll.runtime.hosting.host import Host
@@ -295,6 +295,7 @@ class FaultyTransport:
 
     def __init__(self, faults: HostFaults) -> None:
         self.inner = faults.host.transport
+        self._inner_can = capabilities_of(self.inner)
         self._faults = faults
         self._host = faults.host
         self._target_node = ""
@@ -305,6 +306,12 @@ class FaultyTransport:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.inner, name)
+
+    def capabilities(self) -> Capabilities:
+        """Return those of the inner transport that hold for the wrapper's handles too."""
+        can = self._inner_can
+        expire = None if can.expire is None else self.expire
+        return Capabilities(disconnect=can.disconnect, heard_s=can.heard_s, expire=expire)
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> Any:
         """Connect, and remember the node as the target of the next write."""
@@ -390,10 +397,10 @@ class FaultyTransport:
             self.inner.abort(inner_handle)
 
     def expire(self, handle: int, reason: str) -> None:
-        """Abort a write, with a reason. Not every transport has this method."""
+        """Abort a write, with a reason."""
         inner_handle = self._inner_handle(handle)
-        if inner_handle is not None:
-            self.__getattr__("expire")(inner_handle, reason)
+        if inner_handle is not None and self._inner_can.expire is not None:
+            self._inner_can.expire(inner_handle, reason)
 
     def forget(self, handle: int) -> None:
         """Drop the records of a write."""

@@ -43,10 +43,12 @@ from kvpoll.spec.trace import (
     Stream,
     decode,
     encode,
+    engine_of,
+    is_of,
 )
 from kvpoll.statemachine.decisions import reports_healthy
 from kvpoll.statemachine.ranks.engine import share_of
-from kvpoll.statemachine.ranks.host import Request, engine_of, is_of, rank_name
+from kvpoll.statemachine.ranks.host import Request, rank_name
 from kvpoll.statemachine.roles import Machines
 
 START_LIMIT_S: Final = 60.0

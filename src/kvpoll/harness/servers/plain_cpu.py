@@ -5,8 +5,6 @@ Import this before the engine.
 Both engines choose their kernels by asking ``torch.cpu``. Some kernels for these instructions take
 only 16-bit floats, such as vLLM's ``causal_conv1d``, and the test servers compute in float32. The
 rest of AVX-512 stays visible, because vLLM needs it for an FP8 KV cache.
-
-This file imports nothing of kvpoll, because it also runs in servers of earlier releases.
 """
 
 from __future__ import annotations

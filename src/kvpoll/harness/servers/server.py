@@ -109,10 +109,9 @@ def run_python(arguments: list[str]) -> None:
 
 def _code_that_calls(main: Main, more: Sequence[str]) -> str:
     """Write a program for ``python -c``."""
-    plain_cpu = str(Path(__file__).with_name("plain_cpu.py"))
     statements = [
-        "import runpy, sys",
-        f"runpy.run_path({plain_cpu!r})",
+        "import sys",
+        "import kvpoll.harness.servers.plain_cpu",
         f"from {main.__module__} import {main.__name__} as main",
         f"main(sys.argv[1:], *{more!r})",
     ]

@@ -17,7 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.api.endpoint import DecodeEndpoint, PrefillEndpoint
-from kvpoll.runtime.api.transfer import KVPoll, Transfer
+from kvpoll.runtime.api.transfer import Transfer
+from kvpoll.runtime.api.transfer_state import KVPoll
 from kvpoll.runtime.pools.pool import KVPool, bytes_of
 from kvpoll.spec.trace import Pair
 

@@ -15,9 +15,10 @@ from typing import Final
 from tools.bench.rounds import Rounds
 from tools.bench.rows import Row
 
-from kvpoll.sim.campaigns.campaign import Record, played
+from kvpoll.sim.campaigns.campaign import played
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.campaigns.ray_campaign import connected, played_on_ray
+from kvpoll.sim.campaigns.seed_store import Record
 
 SEEDS_PER_CORE: Final = 20
 TITLE: Final = "campaign on Ray"

@@ -39,7 +39,8 @@ from kvpoll.runtime import (
     Settings,
     Sizes,
 )
-from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve
+from kvpoll.runtime.api.metrics import serve
+from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
 

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvpoll.runtime.pools.aux_row import ROW_BYTES, AuxRow, pack, unpack
+from kvpoll.runtime.pools.aux_row import AuxRow, pack, unpack
+from kvpoll.runtime.pools.layout import ROW_BYTES
 from kvpoll.spec.source import BadInput
 
 ROW = AuxRow(

@@ -34,6 +34,7 @@ from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.tcp import transport as tcp
 from kvpoll.runtime.transports.writing import descriptors
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.reads import REVOKED
 
 
 @pytest.fixture
@@ -302,9 +303,7 @@ def test_a_writer_reaches_the_pages_that_were_published_to_it_and_no_others(owne
     raw.sendall(frame(*good) + b"\xee" * sum(nbytes for _, nbytes in good))
     assert answer(raw) == wire.Answer(None, 7)
     raw.sendall(frame((0, 8), number=8, room=Incarnation(4711, 0, 1)) + b"\xdd" * 8)
-    assert answer(raw) == wire.Answer(tcp_owner.REVOKED, 8), (
-        "nothing was published for this request"
-    )
+    assert answer(raw) == wire.Answer(REVOKED, 8), "nothing was published for this request"
     for bad in (
         (page, 8),
         (2 * page - 1, 8),
@@ -334,10 +333,10 @@ def test_revoke_fences_a_frame_that_is_half_received(owner: Owner) -> None:
     assert owner.transport.revoke(ROOM)
     as_array(owner.pool)[:] = 0
     raw.sendall(b"\xee" * 600)
-    assert answer(raw) == wire.Answer(tcp_owner.REVOKED, 7)
+    assert answer(raw) == wire.Answer(REVOKED, 7)
     assert owner.changed == 0
     raw.sendall(frame((0, 8), number=8) + b"\xee" * 8)
-    assert answer(raw) == wire.Answer(tcp_owner.REVOKED, 8) and owner.changed == 0
+    assert answer(raw) == wire.Answer(REVOKED, 8) and owner.changed == 0
     raw.sendall(frame((0, 8), number=9, room=ROOM._replace(attempt=1)) + b"\xee" * 8)
     assert answer(raw) == wire.Answer(None, 9) and owner.changed == 8
     raw.close()
@@ -368,7 +367,7 @@ def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revok
         assert until(lambda: writer.poll(handle).drained), "this process sends nothing more"
         assert owner.transport.revoke(ROOM)
         here.sendall(held)
-        assert answer(here) == wire.Answer(tcp_owner.REVOKED, handle)
+        assert answer(here) == wire.Answer(REVOKED, handle)
     assert owner.changed == 0
     writer.close()
 

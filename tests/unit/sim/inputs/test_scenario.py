@@ -30,6 +30,8 @@ from kvpoll.sim.inputs.scenario import (
     load_scenario,
     names_available,
 )
+from kvpoll.sim.inputs.scenario_faults import FAULT
+from kvpoll.sim.inputs.scenario_workload import REQUEST, WORKLOADS
 from kvpoll.sim.inputs.triggers import check_trigger
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
@@ -633,14 +635,12 @@ def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
         (said["topology"], {*vars(plain.topology), "transport"} - {"decode"}),
         (said["topology"]["prefill"], shape),
         (said["timing"], vars(plain.timing)),
-        (said["fault"][0], scenario.FAULT),
-        (said["workload"]["requests"][0], scenario.REQUEST),
+        (said["fault"][0], FAULT),
+        (said["workload"]["requests"][0], REQUEST),
         (said["expect"][0], scenario.EXPECTATION),
     ):
         assert told.keys() == set(known)
-    assert all(
-        f"`{key}`" in page for kind, keys in scenario.WORKLOADS.items() for key in (kind, *keys)
-    )
+    assert all(f"`{key}`" in page for kind, keys in WORKLOADS.items() for key in (kind, *keys))
 
 
 def test_the_scenario_of_this_page_runs() -> None:

@@ -19,10 +19,10 @@ import pytest
 from kvpoll.cli import main
 from kvpoll.sim.logs import reading
 from kvpoll.sim.logs.diagnosis import Diagnosis
-from kvpoll.sim.logs.messages import GAP, families, known_messages
+from kvpoll.sim.logs.messages import families, known_messages
 from kvpoll.sim.logs.search import Search
 from kvpoll.sim.outcomes.catalogue import known_races
-from kvpoll.spec.causes import cause_in
+from kvpoll.spec.causes import GAP, cause_in
 from kvpoll.spec.protocol import load
 
 HERE = Path(__file__).parent

@@ -15,7 +15,7 @@ from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.spec.trace import PageTag, WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.host import Destination
+from kvpoll.statemachine.ranks.messages import Destination
 
 PAGE_BYTES = 512 * 1000
 # one page takes a millisecond; times below are milliseconds after the first second
