@@ -27,7 +27,7 @@ BUILT_FROM := pyproject.toml setup.py Makefile $(wildcard runtime/transports/pla
 # -P keeps this directory off sys.path; otherwise spec, sim and the others could be imported under a second name.
 RUN := $(VENV_PYTHON) -P -m
 # Runs a module of docs/builders, which is not installed.
-BUILD := PYTHONPATH=docs $(RUN)
+BUILD := PYTHONPATH=docs:tests $(RUN)
 # The tools are packages below tests/. Those that write a page also import from docs/builders.
 WITH_TESTS := PYTHONPATH='$(abspath tests):$(abspath docs)'
 TOOL := $(WITH_TESTS) $(RUN)
@@ -145,7 +145,7 @@ differential: $(FULL_STAMP)
 	@$(WITH_TESTS) $(VENV_PYTHON) -P -c 'import sys; from tools import differential; sys.exit(differential.main(*sys.argv[1:]))' $(SEEDS) $(ARGS)
 
 figures: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.drawing.races reports/results/figures
+	@$(BUILD) builders.race_figures reports/results/figures
 	@$(BUILD) builders.up_picture reports/results/figures
 	@$(RUN) kvpoll view sglang-24772 --out out/race.html
 	@$(BUILD) builders.screenshot out/race.html reports/results/figures/view.png
@@ -193,7 +193,7 @@ reductions: $(FULL_STAMP)
 	@$(TOOL) tools.unreduced $(ARGS)
 
 tlc: $(FULL_STAMP)
-	@$(RUN) kvpoll.reports.model_checking.tlc $(ARGS)
+	@$(TOOL) tools.tlc.tlc $(ARGS)
 
 test-pythons: $(FULL_STAMP)
 	@$(TOOL) tools.pythons.check_pythons $(PYTHONS)
@@ -221,7 +221,7 @@ failed=''; \
 echo '+ ruff check .'; $(RUN) ruff check . || failed="$$failed ruff-check"; \
 echo '+ ruff format --check .'; $(RUN) ruff format --check . || failed="$$failed ruff-format"; \
 echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache --no-logo || failed="$$failed import-linter"; \
-echo '+ mypy -p kvpoll -p builders'; $(RUN) mypy -p kvpoll -p builders || failed="$$failed mypy"; \
+echo '+ mypy'; $(RUN) mypy || failed="$$failed mypy"; \
 test -z "$$failed" || { echo "lint failed:$$failed"; exit 1; }
 endef
 

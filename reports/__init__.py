@@ -12,7 +12,7 @@ and a production log give the same picture::
     draw([Panel("Before", "profile before-sglang-27028", before)], Path("race.png"), "sglang#26912",
          extra=[gauge_row("num_prefill_bootstrap_queue_reqs")])
 
-The code is in the packages ``drawing``, ``viewer``, ``pages`` and ``model_checking``. Recorded
+The code is in the packages ``drawing`` and ``viewer``, and in ``diagrams``. Recorded
 results are in ``results/``, which is not installed.
 
 Names are imported on first use, because matplotlib is optional and takes half a second to import.

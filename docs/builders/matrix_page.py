@@ -14,11 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from builders import matrix_settings
-from builders.invariant_names import named
-from builders.markdown import Footnotes, compact_table
-from kvpoll.reports.pages.candidates import Candidate, load_candidates
-from kvpoll.reports.pages.matrix import (
+from tools.matrix.candidates import Candidate, load_candidates
+from tools.matrix.matrix import (
     CLOCKED,
     EXPLORED,
     RUN,
@@ -28,6 +25,10 @@ from kvpoll.reports.pages.matrix import (
     Result,
     make,
 )
+
+from builders import matrix_settings
+from builders.invariant_names import named
+from builders.markdown import Footnotes, compact_table
 from kvpoll.sim.explorer.explore import UNENDED
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.adapters import ADAPTERS

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from tools.matrix.matrix import EXPLORED, Result, Task, task_of
+from tools.matrix.presets import SCENARIOS, groups
+
 from builders.markdown import compact_table
-from kvpoll.reports.pages.matrix import EXPLORED, Result, Task, task_of
-from kvpoll.reports.pages.presets import SCENARIOS, groups
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE
 

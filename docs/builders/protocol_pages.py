@@ -15,7 +15,7 @@ from builders import exemptions
 from builders.invariant_names import named
 from builders.markdown import table
 from builders.state_svg import svg
-from kvpoll.reports.pages.diagrams import mermaid, overview
+from kvpoll.reports.diagrams import mermaid, overview
 from kvpoll.spec import event_list
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load

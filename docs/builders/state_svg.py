@@ -14,8 +14,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 from xml.sax.saxutils import escape
 
+from kvpoll.reports.diagrams import Edges, edges_of
 from kvpoll.reports.drawing import palette
-from kvpoll.reports.pages.diagrams import Edges, edges_of
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 

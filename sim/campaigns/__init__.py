@@ -10,5 +10,4 @@ Read ``plan`` first: every other file starts from its ``Plan`` or ``Prepared``.
 * ``causes``: the fewest defects of a profile with which it still fails.
 * ``replay``: a recorded run, compared with its trace.
 * ``races``: each known race, with and without its defect.
-* ``mutants``, ``mutant_code``, ``mutant_scenarios``: a deliberate bug for each invariant to catch.
 """

@@ -20,9 +20,7 @@ from support.waiting import until
 
 from kvpoll import sim
 from kvpoll.cli import main
-from kvpoll.commands.verbs import parser_of, read
 from kvpoll.compat.spec_files import SpecFile
-from kvpoll.sim.campaigns.mutants import MUTANTS
 from kvpoll.spec.protocol import load
 from kvpoll.spec.rule_migration import RULES
 from kvpoll.spec.source import BadInput
@@ -217,45 +215,6 @@ def test_a_seed_folder_keeps_and_labels_its_results_and_takes_new_ones():
 # --- names, subcommands and flags -----------------------------------------------------------------
 
 
-VALUES = {
-    "--spec": ["kvpoll.toml"],
-    "--out": ["out", "--seeds", "1"],
-    "--only": ["step"],
-    "--abort-share": ["0.1"],
-    "--no-symmetry": [],
-    "--no-restart": [],
-    "--docs": [],
-}
-
-
-@pytest.mark.parametrize("verb", RECORDED["flags"])
-def test_every_flag_of_the_released_help_is_accepted(verb):
-    declared = {name for action in parser_of(verb)._actions for name in action.option_strings}
-    for flag in set(RECORDED["flags"][verb]) - declared - {"--checkpoint"}:
-        assert read([verb, *["trace"] * (verb == "validate"), flag, *VALUES.get(flag, ["2"])]).act
-
-
-@pytest.mark.parametrize(
-    ("line", "shows"),
-    [
-        ("diagram receiver --profile before-sglang-24772", "poll_Failed --> poll_WaitingForInput"),
-        (
-            "mutants release-undrained",
-            "caught {0} of {0} mutants".format(sum(m.invariant == "S1" for m in MUTANTS)),
-        ),
-        (
-            "matrix --model shared-room-small --profile sglang-0.5.23 --max-states 200 --workers 1 --out m",
-            "S12@",
-        ),
-        ("list models rules", "waiting_timeout_s"),
-        ("replay 'kvpoll run happy --seed 3'", "identical"),
-        ("validate breaks.jsonl --no-invariants", "no invariant broke"),
-    ],
-)
-def test_a_released_command_works(line, shows, capsys):
-    assert main(shlex.split(line)) == 0 and shows in capsys.readouterr().out
-
-
 def test_an_invariant_that_a_part_of_a_trace_cannot_show_gets_no_verdict(capsys):
     assert main(shlex.split("validate breaks.jsonl --invariant L2 --part")) == 4
     assert "no invariant broke" in capsys.readouterr().out
@@ -265,18 +224,6 @@ def test_validate_stops_after_so_many_findings():
     assert broken(
         run_json("validate", "breaks.jsonl", "--max-violations", "1", "--news-only")[1]
     ) == ["S3"]
-
-
-@pytest.mark.parametrize(
-    ("line", "replacement"),
-    [
-        ("explore --checkpoint kvpoll.toml", "higher --states"),
-        ("mutants --file x", "defect file"),
-        ("check two-rooms", "kvpoll explore two-rooms"),
-    ],
-)
-def test_what_needed_the_hand_written_models_names_its_replacement(line, replacement, capsys):
-    assert main(line.split()) == 2 and replacement in capsys.readouterr().err
 
 
 def test_serve_enforces_the_limits_of_its_flags():

@@ -53,11 +53,13 @@ INTENDED: dict[str, list[str]] = {
         "/prove/keys: tables[].properties[].is_warning is gone",
         "/prove/keys: tables[].properties[].is_warning: boolean is gone",
     ],
+    "flags": [f"/{name} is gone" for name in ("check", "matrix", "mutants", "report")],
     "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
     "integration": [
         "/environment: KVPOLL_ON_PAGES_FREE is gone",
         "/extras: bench is gone",
         "/extras: runtime is gone",
+        "/extras: tlc is gone",
     ],
     "returned": ["/Stage.expect_exactly: parameter said is gone"],
 }

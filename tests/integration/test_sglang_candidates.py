@@ -3,7 +3,7 @@
 Each script in ``sglang_witness/`` runs in its own process, and prints its observations as JSON.
 
 If a test fails, SGLang may have been fixed. Then update the verdict and its date in
-reports/pages/candidates.toml.
+tests/tools/matrix/candidates.toml.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from kvpoll.reports.pages.matrix import Task, perform
+from tools.matrix.matrix import Task, perform
 
 RECORDED = Path(__file__).with_suffix(".json")
 

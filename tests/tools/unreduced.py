@@ -12,8 +12,9 @@ import math
 import sys
 from collections.abc import Iterator
 
-from kvpoll.reports.pages.matrix import profile_digests
-from kvpoll.sim.campaigns.mutants import MUTANTS, made
+from tools.matrix.matrix import profile_digests
+from tools.mutation.mutants import MUTANTS, made
+
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY
 from kvpoll.sim.inputs.scenario import Scenario, parse_scenario

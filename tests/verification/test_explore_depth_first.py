@@ -7,9 +7,9 @@ import math
 
 import pytest
 from support.markers import quick
+from tools.mutation.mutants import MUTANTS, made
 from tools.unreduced import PROTOCOL, compared, scenario_of
 
-from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.sim.explorer import frozen, native
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore

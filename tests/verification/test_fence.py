@@ -1,9 +1,9 @@
 """Generations, reads and grants hold in every interleaving, and mistakes in them are found."""
 
 import pytest
+from tools.mutation import mutants
 
 from kvpoll import sim
-from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import explore
 from kvpoll.sim.inputs.scenario import parse_scenario

@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 from builders import matrix_page
+from tools.matrix import matrix
+from tools.matrix.matrix import Task
 from tools.matrix_sample import QUICK_CELLS, SLOW_CELLS, counts_and_verdicts, name_of, recorded
+from tools.mutation.mutants import MUTANTS, made
 
-from kvpoll.reports.pages import matrix
-from kvpoll.reports.pages.matrix import Task
-from kvpoll.sim.campaigns.mutants import MUTANTS, made
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import load
 
-REPORTS = Path(matrix.__file__).parents[1]
+REPORTS = Path(__file__).resolve().parents[2] / "reports"
 COMMITTED = json.loads((REPORTS / "results" / "matrix.json").read_text(encoding="utf-8"))
 RESULTS = {matrix.task_of(each): each for each in COMMITTED["found"]}
 

@@ -1,6 +1,6 @@
 """Every invariant catches its mutants, in runs in which the unchanged code breaks nothing.
 
-The mutants are in ``sim/campaigns/mutants.py``.
+The mutants are in ``tests/tools/mutation/mutants.py``.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from tools.mutation.mutants import MUTANTS, Mutant, caught_by, run
 
-from kvpoll.sim.campaigns.mutants import MUTANTS, Mutant, caught_by, run
 from kvpoll.spec.invariants import INVARIANTS
 
 

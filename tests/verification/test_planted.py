@@ -3,9 +3,9 @@
 import math
 
 import pytest
+from tools.mutation.mutants import MUTANTS, made, scenario
 
 from kvpoll import sim
-from kvpoll.sim.campaigns.mutants import MUTANTS, made, scenario
 from kvpoll.sim.hooks import DecodeHooks, PrefillHooks, RouterHooks, TransportHooks
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from builders.race_figures import FIGURES
 from support import processes
 from support.markers import quick
 from verification.played_races import PROTOCOL, SCENARIOS, Played, expectation, play, play_changed
 
 from kvpoll.judge import Trace, judge
-from kvpoll.reports.drawing.races import FIGURES
 from kvpoll.sim.inputs.faults import draw_faults
 from kvpoll.sim.inputs.scenario import Expectation, names_available
 from kvpoll.sim.inputs.workload import Arrival

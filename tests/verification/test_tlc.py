@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from tools.tlc.tlc import by_explorer, by_tlc, missing
 
-from kvpoll.reports.model_checking.tlc import by_explorer, by_tlc, missing
 from kvpoll.spec.protocol import load
 
 FAULTS = ("slow_rank", "decode_abort", "bootstrap_error", "write_partial")

@@ -25,7 +25,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Print the diagram of each role."""
-    from kvpoll.reports.pages.diagrams import mermaid
+    from kvpoll.reports.diagrams import mermaid
 
     profile = chosen_profile(load(), arguments.profile, arguments.defects)
     for name in arguments.roles:

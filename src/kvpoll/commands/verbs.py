@@ -71,11 +71,7 @@ RELEASED_VERBS: Final = {
     "campaign": (
         "Run many seeds with swarm faults into a SQLite store; like `kvpoll run --seeds N --swarm`."
     ),
-    "check": "Check a pair of ranks with TLC and with the explorer, and compare their verdicts.",
     "convert": "Write a model, scenario or spec file of the first release in today's formats.",
-    "matrix": "Explore every small scenario under every profile.",
-    "mutants": "Make deliberate mistakes in the protocol code; an invariant must catch each.",
-    "report": "Draw every known race before and after its fix.",
 }
 """Subcommands for users of the first release, in ``released/``. The main help leaves them out."""
 

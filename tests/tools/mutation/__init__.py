@@ -1,1 +1,1 @@
-"""Mechanical mutants of the protocol, and a witness for each decision."""
+"""Chosen and mechanical mutants of the protocol, and a witness for each decision."""

@@ -14,13 +14,12 @@ from typing import Any
 
 from support.scripted import FAMILIES, cases
 from tools import generated
-from tools.mutation import aimed_scripts
+from tools.mutation import aimed_scripts, mutants
 from tools.mutation.drawn_scripts import drawn_script
 from tools.mutation.retry_runs import crowded_room, failover_runs, retry_run
 from tools.mutation.small_runs import small_run
 from tools.mutation.trials import Check
 
-from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
 from kvpoll.sim.inputs.scenario_text import read

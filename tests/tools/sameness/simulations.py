@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 from support import part_models, path_check_model, scripted
 from support.scripted.cases import problems
+from tools.mutation import mutants
 
-from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available

@@ -40,7 +40,6 @@ PROGRAMS = {
     "demo": command("demo"),
     "fuzz": command(f"fuzz {TOY_ENGINE}:Correct --cases 2 --no-sweep"),
     "ray": command("run happy --seeds 2 --backend ray"),
-    "tlc": "from kvpoll.reports.model_checking.tlc import missing; sys.exit(missing() or 0)",
     "figures": "from kvpoll.reports import draw",
     "transitions": "from kvpoll.statemachine import view; view._library_machine()",
 }
@@ -82,8 +81,7 @@ def test_no_message_chooses_an_extra_by_itself():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", in_ci(PROGRAMS, "bench"))
 def test_following_the_advice_from_a_bare_installation_ends_in_success(name, installs, tmp_path):
-    # The module with TLC's advice is a part of the simulator's tools.
-    installed = installs("kvpoll[sim]" if name == "tlc" else "")
+    installed = installs("")
     missing = {module for modules in MODULES.values() for module in modules} - installed
     followed = 0
     while True:

@@ -4,12 +4,12 @@ import functools
 from unittest import mock
 
 import pytest
+from tools.mutation import mutants
+from tools.mutation.mutants import MUTANTS, Mutant, Target
 from unit.proof.checks import check_list_of_ranks, check_merges, check_run
 
 from kvpoll.proof.claims import CLAIMS
 from kvpoll.proof.claims.rooms import CONCRETE_STEPS
-from kvpoll.sim.campaigns import mutants
-from kvpoll.sim.campaigns.mutants import MUTANTS, Mutant, Target
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.simulator.bootstrap import BootstrapServer

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from support.markers import quick
+from tools.mutation import mutant_code
 from unit.proof.verdicts import REFERENCE, assert_replays, defect_file, results_of
 
 from kvpoll.proof.api import prove_profile
@@ -16,7 +17,6 @@ from kvpoll.proof.claims.registration import RegistrationClaim
 from kvpoll.proof.claims.registry import RegistryClaim
 from kvpoll.proof.claims.sender import SenderClaim
 from kvpoll.proof.claims.sender_progress import SenderProgressClaim
-from kvpoll.sim.campaigns import mutant_code
 from kvpoll.sim.campaigns.plan import chosen_profile
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.scheduling.verdicts import Verdicts

@@ -39,7 +39,7 @@ def test_the_wheel_holds_every_module_and_data_file_and_no_recorded_result():
     assert [name for name in names if name.startswith("kvpoll/reports/results/")] == []
     assert "kvpoll/statemachine/__init__.py" in names
     assert "kvpoll/py.typed" in names
-    data = {packaged(path) for path in files(["spec", "sim"], ".toml", ".tla", ".cfg")}
+    data = {packaged(path) for path in files(["spec", "sim"], ".toml")}
     assert data - names == set()
     assert {name for name in names if not name.startswith(("kvpoll/", "kvpoll-"))} == set()
     assert any(name.endswith("/licenses/LICENSE") for name in names)

@@ -15,7 +15,7 @@ from builders.protocol_pages import COMMAND, documents, write_docs
 from builders.state_svg import svg
 
 from kvpoll import sim
-from kvpoll.reports.pages.diagrams import mermaid
+from kvpoll.reports.diagrams import mermaid
 from kvpoll.spec.protocol import SPEC, Profile, Protocol, load, parse, with_profiles
 from kvpoll.spec.source import BadInput, Source, nearest
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS, UNPOLLED

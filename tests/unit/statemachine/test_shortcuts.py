@@ -3,8 +3,8 @@
 from unittest import mock
 
 import pytest
+from tools.mutation.mutants import scenario
 
-from kvpoll.sim.campaigns.mutants import scenario
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load

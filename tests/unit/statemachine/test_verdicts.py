@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from support.sim_stage import Played
+from tools.mutation.mutants import SMALL
 
-from kvpoll.sim.campaigns.mutants import SMALL
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Released, WriteSettled
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, TRANSFERRING, WAITING

@@ -12,8 +12,8 @@ from typing import Final
 
 from tools.bench.rounds import Rounds
 from tools.bench.rows import Row
+from tools.tlc import tlc
 
-from kvpoll.reports.model_checking import tlc
 from kvpoll.spec.protocol import load
 
 TITLE: Final = (

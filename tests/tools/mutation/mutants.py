@@ -1,7 +1,7 @@
 """Mutation tests: every invariant must catch a deliberate bug, which proves that it can fail.
 
 A mutant replaces one function, guard or update of the shipped code by one of ``mutant_code.py``.
-One simulated run catches it, and the same run passes on the unchanged code. `kvpoll mutants` prints
+One simulated run catches it, and the same run passes on the unchanged code. `make mutants` prints
 the table.
 """
 
@@ -13,8 +13,9 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
-from kvpoll.sim.campaigns import mutant_code as bugs
-from kvpoll.sim.campaigns.mutant_scenarios import SMALL
+from tools.mutation import mutant_code as bugs
+from tools.mutation.mutant_scenarios import SMALL
+
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, parse_scenario
 from kvpoll.sim.schedulers import scheduler
 from kvpoll.sim.schedulers.prefill import PrefillScheduler

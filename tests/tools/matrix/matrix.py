@@ -2,7 +2,7 @@
 
 A *task* explores a small scenario exhaustively, or simulates a larger one once. A counterexample is
 replayed in the simulator before it is recorded. ``make matrix`` computes all tasks and writes their
-page, and ``kvpoll matrix`` computes some.
+page.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypedDict, cast
 
+from tools.matrix import presets
+from tools.matrix.candidates import explorable_candidates
+
 from kvpoll import sim, spec, statemachine
-from kvpoll.reports.pages import presets
-from kvpoll.reports.pages.candidates import explorable_candidates
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available

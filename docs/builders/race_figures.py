@@ -3,7 +3,7 @@ operator sees.
 
 `draw_all` runs every race scenario under the profiles named here, records the events, and draws
 them. Nothing in a figure is typed in by hand but the choice of the request to follow.
-``python -m kvpoll.reports.drawing.races FOLDER`` does it.
+``python -m builders.race_figures FOLDER`` does it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 -------------------------------- MODULE Pair --------------------------------
 (* One request between one prefill rank (P) and one decode rank (D).
 
-   What a room does when it hears a fact stands in Tables.tla, which reports/model_checking/tla.py writes from the protocol and one
+   What a room does when it hears a fact stands in Tables.tla, which tla.py writes from the protocol and one
    profile. This module says what the names in the tables mean, what the ranks do around their rooms, what the network
    may do, and what must hold. It shares no line of code with the ranks, the explorer or the invariants of kvpoll.
 

@@ -1,4 +1,4 @@
-"""Writes the tables of one profile as the TLA+ module that ``spec/tla/Pair.tla`` reads.
+"""Writes the tables of one profile as the TLA+ module that ``Pair.tla`` reads.
 
 The module is generated for each run of TLC and never committed, so TLC and the ranks use the same
 rows and share nothing else. Pair.tla implements the guards, updates and actions a second time, by
