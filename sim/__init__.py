@@ -14,6 +14,7 @@ Each package has one job:
 ``explorer`` searches every interleaving of a small scenario.
 ``campaigns`` plans and repeats runs.
 ``outcomes`` presents what runs have found.
+``migrations`` reads the files of earlier releases.
 
 Names are imported on first use, because real rank processes import ``kvpoll.sim.schedulers`` and
 need no simulator.

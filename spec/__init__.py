@@ -3,7 +3,7 @@
 ``protocol.toml`` is the reference protocol, and ``protocol.load`` parses and validates it. Each
 file in ``defects/`` is a diff that reproduces a bug of a released engine; ``profiles.toml`` groups
 them. ``faults.toml`` lists the faults that can be injected. ``invariants`` checks the events that
-``trace`` defines.
+``trace`` defines. ``migrations`` reads the files of earlier releases.
 
 This package imports no other part of kvpoll, and uses no clock, randomness or threads.
 """

@@ -11,7 +11,7 @@ removed just before it, or else goes first in its cell; without guards it overri
 ``decisions`` and ``numbers`` override the reference's values. A role's ``states`` and ``leases``,
 and the top-level ``causes``, declare states and failure causes that only this defect has. ``hooks``
 names Python classes (``sim/hooks``), which only the user can load. A quoted row that has
-been edited since is migrated (``row_migration``).
+been edited since is migrated (``migrations.rows``).
 """
 
 from __future__ import annotations

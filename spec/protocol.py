@@ -22,11 +22,10 @@ from typing import Final
 
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
+from kvpoll.spec.edits import Edit, outdated_cells, read_edits
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
 from kvpoll.spec.limits import describe_breach
-from kvpoll.spec.row_migration import Edit, migrated, read_edits
 from kvpoll.spec.rows import WORDS
-from kvpoll.spec.rule_migration import RULES, WAIVED, rules_among
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 from kvpoll.spec.tables import Role, read_role
 from kvpoll.spec.timers import TIMERS
@@ -281,36 +280,41 @@ class Protocol:
         values = values or {}
         present = {defect.name for defect in profile.defects}
         profile = profile.with_defects(self.defect(name) for name in defects if name not in present)
-        rules = rules_among(values)
-        for rule, value in rules.items():
-            profile = self._with_rule(profile, rule, value)
-        settings = {
-            key: self.value(key, given) for key, given in values.items() if key not in rules
-        }
+        if not all(self._is_setting(key, given) for key, given in values.items()):
+            profile, values = self._with_rules(profile, values)
+        settings = {key: self.value(key, given) for key, given in values.items()}
         changes = {key: value for key, value in settings.items() if profile.values[key] != value}
         return profile.with_values(changes)
 
-    def _with_rule(self, profile: Profile, rule: str, value: str) -> Profile:
-        """Apply a rule of the first release, which adds or removes a defect. Raises BadInput."""
-        if value not in RULES[rule]:
-            raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
-        wanted = RULES[rule][value]
-        unwanted = set(RULES[rule].values()) - {wanted}
-        defects = [defect for defect in profile.defects if defect.name not in unwanted]
-        if wanted and all(defect.name != wanted for defect in defects):
-            defects.append(self.defect(wanted))
-        if tuple(defects) == profile.defects:
-            return profile
-        # A defect cannot be undone, so the profile is built again from the reference.
-        rebuilt = self.profiles[REFERENCE].with_defects(defects).with_values(profile.chosen)
-        return dataclasses.replace(
-            profile,
-            name=labelled(profile.name, [f"{rule}={value}"]),
-            defects=rebuilt.defects,
-            chosen=rebuilt.chosen,
-            values=rebuilt.values,
-            roles=rebuilt.roles,
-        )
+    def _is_setting(self, name: str, given: object) -> bool:
+        if name in self.decisions:
+            return given in self.decisions[name].answers
+        return name in self.numbers
+
+    def _with_rules(
+        self, profile: Profile, values: Mapping[str, object]
+    ) -> tuple[Profile, dict[str, object]]:
+        """Apply the rules of the first release among ``values``, and return the other values."""
+        from kvpoll.spec.migrations.rules import defects_under, rules_among
+
+        rules = rules_among(values)
+        for rule, value in rules.items():
+            present = {defect.name: defect for defect in profile.defects}
+            names = defects_under(rule, value, list(present))
+            if names == list(present):
+                continue
+            defects = [present.get(name) or self.defect(name) for name in names]
+            # A defect cannot be undone, so the profile is built again from the reference.
+            rebuilt = self.profiles[REFERENCE].with_defects(defects).with_values(profile.chosen)
+            profile = dataclasses.replace(
+                profile,
+                name=labelled(profile.name, [f"{rule}={value}"]),
+                defects=rebuilt.defects,
+                chosen=rebuilt.chosen,
+                values=rebuilt.values,
+                roles=rebuilt.roles,
+            )
+        return profile, {key: given for key, given in values.items() if key not in rules}
 
     def bounds_of(self, profile: Profile) -> Bounds:
         """Return the invariants' bounds, extended by as much as the label raises the timeouts."""
@@ -368,10 +372,12 @@ class Protocol:
         defect = read_defect(source, place, self.profiles[REFERENCE].roles, self.actions)
         if not defect.is_shipped:
             self._check_words(source, defect)
-        lines = {
-            role: migrated(written, self.roles[role], self.edits)
-            for role, written in defect.lines.items()
-        }
+        lines = dict(defect.lines)
+        for role, written in defect.lines.items():
+            if outdated_cells(written, self.roles[role]):
+                from kvpoll.spec.migrations.rows import migrated
+
+                lines[role] = migrated(written, self.roles[role], self.edits)
         return dataclasses.replace(defect, lines=lines, values=self.read_values(source, place))
 
     def words_of(self, role: str, kind: str) -> set[str]:
@@ -441,14 +447,19 @@ class Protocol:
 def _breaches(limits: Mapping[str, str], profile: Profile) -> Iterator[str]:
     """Describe each broken inequality, unless a defect breaks its invariant anyway."""
     broken = {name for defect in profile.defects for name in defect.breaks}
-    broken.update(name for defect in profile.defects for name in WAIVED.get(defect.name, ()))
     # If a defect sets one of the values, the message points to its file.
     places = {name: defect.places[name] for defect in profile.defects for name in defect.values}
     for invariant, limit in limits.items():
         problem = describe_breach(invariant, limit, profile.number)
-        if problem and invariant not in broken:
+        if problem and invariant not in broken and not _was_waived(invariant, profile):
             prefix = next((f"{places[word]}: " for word in limit.split() if word in places), "")
             yield prefix + problem
+
+
+def _was_waived(invariant: str, profile: Profile) -> bool:
+    from kvpoll.spec.migrations.rules import WAIVED
+
+    return any(invariant in WAIVED.get(defect.name, ()) for defect in profile.defects)
 
 
 def base_of(label: str) -> str:

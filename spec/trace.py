@@ -25,8 +25,10 @@ from kvpoll.spec import file_limits
 from kvpoll.spec.evidence.rendering import Evidence, Remark
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace_migration import BEGINNINGS, Upgrader
 from kvpoll.spec.vocabulary import Incarnation
+
+FORMAT_1_BEGINNINGS: Final = ('{"t":', b'{"t":')
+"""How an event's line begins in format 1. In the later ones it begins with "event"."""
 
 WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
@@ -659,12 +661,17 @@ def decoder() -> Callable[[Any], list[Any]]:
 
     The function raises ValueError for a line that is not an event.
     """
-    upgraded = Upgrader()
+    upgraded = None
 
     def events_of(line: Any) -> list[Any]:
-        if line[:5] in BEGINNINGS:
-            return list(map(DECODER.decode, upgraded(line)))
-        return [DECODER.decode(line)]
+        nonlocal upgraded
+        if line[:5] not in FORMAT_1_BEGINNINGS:
+            return [DECODER.decode(line)]
+        if upgraded is None:
+            from kvpoll.spec.migrations.traces import Upgrader
+
+            upgraded = Upgrader()
+        return list(map(DECODER.decode, upgraded(line)))
 
     return events_of
 

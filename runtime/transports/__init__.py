@@ -19,15 +19,14 @@ from kvpoll.spec.source import BadInput, nearest
 _CLASSES: Final = {
     "shm": "ShmTransport",
     "tcp": "TcpTransport",
-    "memory": "MemoryTransport",
     "mooncake": "MooncakeTransport",
     "nixl": "NixlTransport",
     "cuda_ipc": "CudaIpcTransport",
 }
 """The class of each transport, in the module of its name."""
 
-NAMES: Final = tuple(name for name in _CLASSES if name != "memory")
-"""The names of the built-in transports, without the test double."""
+NAMES: Final = tuple(_CLASSES)
+"""The names of the built-in transports."""
 
 ENTRY_POINT_GROUP: Final = "kvpoll.transports"
 

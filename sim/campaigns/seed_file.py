@@ -11,7 +11,14 @@ from io import FileIO
 from pathlib import Path
 from typing import Any
 
-from kvpoll.sim.campaigns.seed_store import CRASHED, Record, Section, complete_lines, read_store
+from kvpoll.sim.campaigns.seed_store import (
+    CRASHED,
+    OTHER_STORE,
+    Record,
+    Section,
+    complete_lines,
+    read_store,
+)
 from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import (
     GZIP_ERRORS,
@@ -36,7 +43,7 @@ def open_store(
     """
     if name is None:
         return {}, [], lambda record: None
-    text, append = append_to(name)
+    text, append = _append_to(name)
     store = read_store(text, name, identity)
     if store.header is not None:
         append(store.header)
@@ -49,7 +56,7 @@ def open_store(
     return store.current.results, store.earlier, append_result
 
 
-def append_to(name: str) -> tuple[bytes, Append]:
+def _append_to(name: str) -> tuple[bytes, Append]:
     """Lock a file of JSON lines until the process ends. Raises BadInput.
 
     Returns its content, and a function that appends a line.
@@ -61,9 +68,8 @@ def append_to(name: str) -> tuple[bytes, Append]:
     except OSError as error:
         is_locked = isinstance(error, BlockingIOError)
         reason = "another kvpoll is writing to it" if is_locked else error.strerror
-        raise BadInput(
-            f"{name}: cannot be used as a store: {reason}; choose another --store"
-        ) from None
+        remedy = OTHER_STORE if path.is_dir() else "choose another --store"
+        raise BadInput(f"{name}: cannot be used as a store: {reason}; {remedy}") from None
     is_packed = is_gzipped(path) or (has_gzip_name(path) and not path.stat().st_size)
     if is_packed:
         text, is_whole = _unpack(path)

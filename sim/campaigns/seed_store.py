@@ -32,6 +32,8 @@ the command.
 
 CRASHED: Final = "crashed"
 
+OTHER_STORE: Final = "choose another --store, or use `kvpoll convert` on a SQLite or folder store"
+
 _RESULT_KEYS: Final = frozenset(
     {"seed", "verdict", "violations", "faults", "failed_by_first_cause", "repeat"}
 )
@@ -78,9 +80,7 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore
     """
     sections, last_section = _read_sections(complete_lines(text), name)
     if text and not sections:
-        raise BadInput(
-            f"{name}:1: it was not written by `kvpoll run --seeds`; choose another --store"
-        )
+        raise BadInput(f"{name}:1: it was not written by `kvpoll run --seeds`; {OTHER_STORE}")
     for section in sections:
         if _is_of_another_command(section, identity):
             different = ", ".join(section.differences(identity))
@@ -93,6 +93,12 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore
     if current is last_section:
         return SeedStore(current, earlier, header=None)
     return SeedStore(current, earlier, header={FORMAT_KEY: FORMAT_VERSION, **current.identity})
+
+
+def store_text(section: Section) -> str:
+    """Return the text of a store that has one section."""
+    lines = [{FORMAT_KEY: FORMAT_VERSION, **section.identity}, *section.results.values()]
+    return "".join(json.dumps(line, separators=(",", ":")) + "\n" for line in lines)
 
 
 def complete_lines(text: bytes) -> bytes:
@@ -156,6 +162,8 @@ def _section_for(header: dict[str, Any], sections: list[Section], where: str) ->
 
 def _is_of_another_command(section: Section, identity: Mapping[str, Any]) -> bool:
     """Return whether a section has other options, and not just another kvpoll or scenario text."""
+    if "scenario" not in section.identity:  # A converted folder has not recorded its options.
+        return False
     different = set(section.differences(identity))
     if _scenario_name(section.identity) != _scenario_name(identity):
         return True

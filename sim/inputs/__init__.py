@@ -12,5 +12,4 @@ Read the files in this order:
   ``workload_formats`` (which columns) and ``workload_reader``. The other ``workload_*`` files each
   handle one difficulty for the reader.
 * ``user_files``, ``own_invariants``: a user's Python files.
-* ``migration``: the files of earlier releases.
 """

@@ -16,10 +16,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvpoll.sim.inputs.faults import Fault, aimed, draw_fault, engine_kinds, kinds
-from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order_text import nodes_in, parse_line
 from kvpoll.sim.inputs.race_numbers import numbered
@@ -40,6 +39,15 @@ from kvpoll.spec.source import BadInput, Place, Source, nearest
 
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 """The folder of the bundled scenarios."""
+
+FORMAT: Final = 3
+"""The format of most of today's scenario files. The first two had no key ``format``."""
+
+WITH_START_UP: Final = 4
+"""This format adds two steps of an ``order``, and defects of format 2.
+
+A file is written with the lowest number that can hold it, as a trace is.
+"""
 
 KEYS: Final = {
     "title": str,
@@ -361,7 +369,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     """Validate the parsed TOML of a scenario. Raises BadInput at the offending line."""
     has_moves = "schedule" in source.data
     source = copy.copy(source)  # The caller's data stays as it was read.
-    source.data = upgraded(source, SCENARIOS / "small")
+    source.data = _in_todays_format(source)
     data = source.data
     source.require_forms((), data, KEYS, ("title", "workload"), "a scenario")
     topology = read_topology(source)
@@ -410,6 +418,23 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         order=_read_order(source, topology),
         has_moves=has_moves,
     )
+
+
+def _in_todays_format(source: Source) -> dict[str, Any]:
+    """Return the data of a scenario file of any release. Raises BadInput for an unknown format."""
+    if "format" not in source.data:
+        from kvpoll.sim.migrations.scenarios import upgraded
+
+        return upgraded(source, SCENARIOS / "small")
+    number = source.data["format"]
+    if type(number) is not int or number not in (FORMAT, WITH_START_UP):
+        raise source.error(
+            ("format",),
+            f"unknown scenario format {number!r}; "
+            f"this kvpoll reads format = {FORMAT} or {WITH_START_UP}, "
+            "and older files without that key",
+        )
+    return source.data
 
 
 def _with_defects_of(source: Source, protocol: Protocol) -> Protocol:

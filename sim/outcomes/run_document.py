@@ -7,9 +7,9 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvpoll.sim.inputs.migration import FORMAT, WITH_START_UP
 from kvpoll.sim.inputs.order import FireDeadline, StartUp
 from kvpoll.sim.inputs.order_text import parse_line
+from kvpoll.sim.inputs.scenario import FORMAT, WITH_START_UP
 from kvpoll.sim.inputs.scenario_text import Document, fault_entry
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival, Turn

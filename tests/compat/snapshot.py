@@ -112,7 +112,7 @@ Those that the code assembles, such as topology_mismatch, are only checked by pr
 
 SUBCOMMANDS = """
     bench demo doctor explore fuzz list prove replay reproduce run serve shrink up validate view
-    campaign convert diagram
+    convert diagram
 """
 
 TUNABLE = {"--states", "--memory"}

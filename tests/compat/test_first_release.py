@@ -1,6 +1,4 @@
-"""Files and command lines of the first release, 324105f. `pin_324105f.py` had that release write
-the files.
-"""
+"""Files of the first release, 324105f. `pin_324105f.py` had that release write them."""
 
 import gzip
 import json
@@ -8,21 +6,18 @@ import shlex
 import shutil
 import sqlite3
 import tomllib
-import urllib.request
-from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
 from snapshot import run_json
-from support import processes
 from support.markers import quick
-from support.waiting import until
 
 from kvpoll import sim
 from kvpoll.cli import main
-from kvpoll.compat.spec_files import SpecFile
+from kvpoll.sim.migrations.stores import JSON_COLUMNS
+from kvpoll.spec.migrations.rules import RULES
+from kvpoll.spec.migrations.spec_files import SpecFile
 from kvpoll.spec.protocol import load
-from kvpoll.spec.rule_migration import RULES
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import read_trace
 
@@ -44,9 +39,6 @@ def files(tmp_path, monkeypatch):
 
 def broken(printed):
     return sorted(each["invariant"] for each in printed["violations"])
-
-
-# --- stored files ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", RECORDED["traces"])
@@ -119,11 +111,8 @@ def test_a_counterexample_says_what_replaces_its_moves_and_that_finds_it_again(c
         "--invariant",
         "S3",
         "--first",
-        "--max-states",
+        "--states",
         "5000",
-        "--no-symmetry",
-        "--workers",
-        "2",
     )[1]
     assert list(found["broken"]) == ["S3"] and "S3" in broken(
         run_json("run", found["broken"]["S3"]["scenario"])[1]
@@ -131,14 +120,12 @@ def test_a_counterexample_says_what_replaces_its_moves_and_that_finds_it_again(c
 
 
 def test_an_edited_spec_gives_the_releases_result():
-    assert run_json("run", "./late.toml", "--spec", "kvpoll.toml")[1]["verdict"] == "holds"
-    status, now = run_json("run", "./late.toml", "--spec", "edited.toml")
+    unedited = run_json("convert", "kvpoll.toml")[1]
+    assert all(old == new for old, new in unedited.items())
+    options = shlex.split(run_json("convert", "edited.toml")[1]["--profile reference"])
+    status, now = run_json("run", "./late.toml", *options)
     assert status == 1 and broken(now) == broken(RECORDED["edited"])
     assert now["failed_by_first_cause"] == RECORDED["edited"]["failed_by_first_cause"]
-    options = run_json("convert", "edited.toml")[1]
-    assert broken(
-        run_json("run", "./late.toml", *shlex.split(options["--profile reference"]))[1]
-    ) == broken(now)
     mine = SpecFile("edited.toml").protocol().profile("mine")
     assert mine["waiting_timeout_s"] == 77 and "abort-undoes-success" in [
         each.name for each in mine.defects
@@ -152,67 +139,63 @@ def test_an_edited_spec_gives_the_releases_result():
         SpecFile("edited.toml").protocol()
 
 
-def test_a_campaign_store_keeps_and_labels_its_results_and_takes_new_ones():
-    def rows():
-        return (
-            sqlite3.connect("campaign.sqlite")
-            .execute("SELECT * FROM runs ORDER BY campaign, seed")
-            .fetchall()
-        )
+def test_a_trace_that_was_recorded_with_an_edited_spec_is_shrunk_with_its_edits():
+    """Its header has the command line, in the order in which that release wrote it."""
+    header, events = Path("breaks.jsonl").read_text().split("\n", 1)
+    line = "kvpoll run ./late.toml --profile reference --spec edited.toml --seed 0"
+    Path("own.jsonl").write_text(json.dumps(json.loads(header) | {"repeat": line}) + "\n" + events)
+    invariant = broken(RECORDED["edited"])[0]
+    assert run_json("run", "./late.toml")[1]["verdict"] == "holds"
+    _, printed = run_json("shrink", "own.jsonl", "--invariant", invariant, "--out", "small.toml")
+    assert printed["invariant"] == invariant
+    assert invariant in broken(run_json("run", "./small.toml")[1])
 
-    before, status_and_summary = rows(), run_json("campaign", "--summary")
-    for then, now in zip(
-        RECORDED["summary"]["campaigns"], status_and_summary[1]["campaigns"], strict=True
-    ):
-        listed = ("by_fault", "by_first_cause", "by_invariant", "never_drawn", "never_fired")
-        assert {key: now[key] for key in then if key not in listed} == {
-            key: then[key] for key in then if key not in listed
+
+def stored_in(command):
+    """The campaign that a command of `convert` finds in its store."""
+    _, printed = run_json(*shlex.split(command)[1:], "--jobs", "1")
+    [earlier] = printed["earlier"]
+    assert len(printed["runs"]) == earlier["seeds"], "the seeds run again"
+    return earlier
+
+
+def test_a_sqlite_store_converts_with_every_value():
+    before = Path("campaign.sqlite").read_bytes()
+    commands = run_json("convert", "campaign.sqlite")[1].values()
+    database = sqlite3.connect("campaign.sqlite")
+    database.row_factory = sqlite3.Row
+    rows = database.execute("SELECT * FROM campaigns ORDER BY id").fetchall()
+    for command, row, then in zip(commands, rows, RECORDED["summary"]["campaigns"], strict=True):
+        now = stored_in(command)
+        assert (now["seeds"], now["broken"]) == (then["seeds"], then["broken"])
+        runs = database.execute("SELECT * FROM runs WHERE campaign = ?", [row["id"]]).fetchall()
+        for old, new in zip([row, *runs], [now["identity"]["campaign"], *now["runs"]], strict=True):
+            for fault in new.get("faults", ()):
+                del fault["fired"]
+            for key, value in dict(old).items():
+                assert new[key] == (json.loads(value) if key in JSON_COLUMNS else value)
+    assert Path("campaign.sqlite").read_bytes() == before
+
+
+def test_a_seed_folder_converts_with_every_value():
+    stored = [json.loads(line) for line in Path("seeds/results.jsonl").read_text().splitlines()]
+    [command] = run_json("convert", "seeds")[1].values()
+    for old, new in zip(stored, stored_in(command)["runs"], strict=True):
+        violations = {each.pop("invariant"): each for each in new["violations"]}
+        assert violations == {
+            name: {"times": 1, **each} for name, each in old.pop("violations").items()
         }
-        assert not now["current"] and {each["invariant"] for each in now["by_invariant"]} == {
-            each["invariant"] for each in then["by_invariant"]
-        }
-    command = [
-        "campaign",
-        *BREAKING,
-        "--faults",
-        "scenario",
-        "--seeds",
-        "2",
-        "--workers",
-        "1",
-        "--backend",
-        "joblib",
-    ]
-    status, printed = run_json(*command)
-    assert (
-        status == 1
-        and printed.keys() >= set(RECORDED["campaign_keys"])
-        and printed["runs"][0]["invariant"] == "S3"
-    )
-    assert [(each["seeds"], "simulator" in each["differs_in"]) for each in printed["earlier"]] == [
-        (2, True),
-        (3, True),
-    ]
-    assert rows()[:5] == before and len(rows()) == 7
-    assert run_json(*command) == (status, printed) and len(rows()) == 7
+        assert new.items() >= old.items()
 
 
-def test_a_seed_folder_keeps_and_labels_its_results_and_takes_new_ones():
-    path = Path("seeds/results.jsonl")
-    before = path.read_text()
-    for _ in range(2):
-        status, printed = run_json("run", *BREAKING, "--seeds", "1", "--out", "seeds")
-        assert (status, printed["broken"], [each["broken"] for each in printed["earlier"]]) == (
-            1,
-            1,
-            [2],
-        )
-        assert path.read_text().startswith(before) and path.read_text().count("\n") == 3
-    old, _, new = map(json.loads, path.read_text().splitlines())
-    assert new.keys() >= old.keys()
-
-
-# --- names, subcommands and flags -----------------------------------------------------------------
+@pytest.mark.parametrize("store", ["campaign.sqlite", "seeds"])
+def test_run_leaves_an_old_store_to_convert_which_summarizes_it(store, capsys):
+    before = {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+    assert main(["run", *BREAKING, "--seeds", "1", "--store", store]) == 2
+    assert "`kvpoll convert`" in capsys.readouterr().err
+    assert main(["convert", store]) == 0
+    assert "every invariant holds in 0 of 2 seeds" in capsys.readouterr().out
+    assert {path: path.read_bytes() for path in before} == before
 
 
 def test_an_invariant_that_a_part_of_a_trace_cannot_show_gets_no_verdict(capsys):
@@ -224,43 +207,3 @@ def test_validate_stops_after_so_many_findings():
     assert broken(
         run_json("validate", "breaks.jsonl", "--max-violations", "1", "--news-only")[1]
     ) == ["S3"]
-
-
-def test_serve_enforces_the_limits_of_its_flags():
-    command = processes.kvpoll(
-        "serve", "--port", 0, "--json", "--max-query-rooms", 2, "--max-body-bytes", 99
-    )
-    statuses = []
-    with processes.Process(command, forked=True) as server:
-        connection = HTTPConnection("127.0.0.1", json.loads(server.read_line())["port"])
-        for rooms in ([1, 2], [1, 2, 3], [10**17] * 9):
-            connection.request("POST", "/query_dp_ranks", json.dumps({"bootstrap_rooms": rooms}))
-            answer = connection.getresponse()
-            statuses.append((answer.status, b"99 bytes" in answer.read()))
-    assert statuses == [(200, False), (413, False), (413, True)]
-
-
-@pytest.mark.slow
-def test_up_with_the_released_flags_serves_metrics_and_draws_its_table():
-    line = "up --prefill 1 --decode 1 --tp-decode 2 --requests 6 --rate 3 --kill decode0 --at 1 --no-restart --metrics 0 --picture up.svg --json"
-    with processes.Process(processes.kvpoll(*line.split())) as up:
-        until(lambda: "\n" in up.stderr, up.describe)
-        url = up.stderr.splitlines()[0].split()[-1]
-
-        def metrics_with_queues():
-            text = (
-                urllib.request.build_opener(urllib.request.ProxyHandler({}))
-                .open(url)
-                .read()
-                .decode()
-            )
-            return text if "sglang:num_decode_transfer_queue_reqs" in text else None
-
-        metrics = until(metrics_with_queues, up.describe, limit_s=120)
-        printed = json.loads(up.finish(status=None, limit_s=300).stdout)
-    assert 'kvpoll_process_up{node="D0/tp1"}' in metrics and "down" in Path("up.svg").read_text()
-    assert (printed["verdict"], printed["requests"], printed["faults"][0]["for_s"]) == (
-        "holds",
-        8,
-        None,
-    )

@@ -8,6 +8,7 @@ release itself made of each file.
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import tomllib
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import Any
 import msgspec
 import pytest
 from snapshot import run_json
-from support.release_source import COMMITS, LAST_COMMIT
+from support.release_source import CHECKOUT, COMMITS, LAST_COMMIT
 
 from kvpoll.fuzzing.findings.finding import read_case
 from kvpoll.fuzzing.findings.known import add_known, read_known
@@ -34,6 +35,7 @@ MANIFESTS = sorted(
 )
 """The last release comes first, so that a case which it shares is a quick one."""
 
+SOURCE = CHECKOUT / "src"
 BEFORE_0_8 = COMMITS[: COMMITS.index("04520b63")]
 
 
@@ -215,6 +217,21 @@ def test_a_finding_of_the_fuzzer_keeps_its_steps_and_its_violations(case: Json) 
         case["breaks"]
     )
     assert run_json("view", case["file"], "--out", "page.html")[0] == 0
+
+
+@each("findings", "finding-vllm-pull-partner")
+def test_the_commands_of_a_converted_finding_name_only_modules_that_exist(case: Json) -> None:
+    def missing(header: Json) -> set[str]:
+        named = re.findall(r"kvpoll(?:\.\w+)+", json.dumps(header["commands"]))
+        assert named
+        return {name for name in named if not (SOURCE / f"{name.replace('.', '/')}.py").exists()}
+
+    assert run_json("convert", case["file"])[0] == 0
+    old, *old_events = records(case["file"])
+    new, *new_events = records(f"converted/{case['file']}")
+    assert missing(old) and not missing(new)
+    assert new_events == old_events
+    assert new | {"commands": None} == old | {"commands": None}
 
 
 @each("known")

@@ -53,7 +53,7 @@ INTENDED: dict[str, list[str]] = {
         "/prove/keys: tables[].properties[].is_warning is gone",
         "/prove/keys: tables[].properties[].is_warning: boolean is gone",
     ],
-    "flags": [f"/{name} is gone" for name in ("check", "matrix", "mutants", "report")],
+    "flags": [f"/{name} is gone" for name in ("campaign", "check", "matrix", "mutants", "report")],
     "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
     "integration": [
         "/environment: KVPOLL_ON_PAGES_FREE is gone",

@@ -8,6 +8,7 @@ import pty
 import re
 import select
 import signal
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -149,3 +150,25 @@ def test_a_race_is_reproduced_for_real_beside_its_simulation(
     assert out[0].split()[:6] == ["race", "profile", "simulated", "verdict", "invariants", "first"]
     assert out[1].split()[:8] == ["sglang#26912", profile, "O1", "R1", "S7", "breaks", "O1", "R1"]
     assert out[-1] == f"kvpoll reproduce sglang-26912 --profile {profile} --real --speed 1 --seed 0"
+
+
+def test_up_serves_metrics_and_draws_its_table(tmp_path: Path) -> None:
+    picture = tmp_path / "up.svg"
+    line = "up --minutes 0.1 --kill decode0 --at 1 --for 3 --metrics 0 --json"
+    with processes.Process(processes.kvpoll(*line.split(), "--picture", picture)) as up:
+        until(lambda: "\n" in up.stderr, up.describe)
+        url = up.stderr.splitlines()[0].split()[-1]
+
+        def metrics_with_queues():
+            text = (
+                urllib.request.build_opener(urllib.request.ProxyHandler({}))
+                .open(url)
+                .read()
+                .decode()
+            )
+            return text if "sglang:num_decode_transfer_queue_reqs" in text else None
+
+        metrics = until(metrics_with_queues, up.describe, limit_s=120)
+        printed = json.loads(up.finish(status=None, limit_s=300).stdout)
+    assert 'kvpoll_process_up{node="D0' in metrics and "down" in picture.read_text()
+    assert printed["verdict"] == "holds"

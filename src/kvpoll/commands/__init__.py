@@ -9,5 +9,4 @@ Read in this order:
 * Each subcommand is the module of its name. ``run`` continues in ``seeds`` and ``engine``, ``up``
   in ``live``, ``list`` in ``list_logs``, ``view`` in ``view_input``, ``fuzz`` in ``fuzz_summary``,
   and ``doctor`` in ``doctor_hosts``.
-* ``released`` has the subcommands and flags of the first release.
 """

@@ -11,7 +11,6 @@ from typing import Final
 
 from kvpoll.commands.options import Parser, add_checks
 from kvpoll.commands.plan import plan_of
-from kvpoll.commands.released.flags import rewritten
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen
 from kvpoll.sim.campaigns.plan import prepare
@@ -138,6 +137,10 @@ def parse_line(line: str, where: str) -> argparse.Namespace:
         words = shlex.split(line)
         if words[:2] != ["kvpoll", "run"]:
             raise BadInput("it does not begin with `kvpoll run`")
-        return parser.parse_args(rewritten("shrink", words[2:]))
+        if "--spec" in words:
+            from kvpoll.sim.migrations.command_lines import without_spec
+
+            words = without_spec(words)
+        return parser.parse_args(words[2:])
     except ValueError as error:  # BadInput is one; shlex raises another for an open quote
         raise BadInput(f"{where}: cannot repeat {line!r}: {error}") from None

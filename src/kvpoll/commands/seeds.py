@@ -12,7 +12,6 @@ from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, INTERRUPTED, Screen, plural, seconds
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_checked
-from kvpoll.compat.stores import open_released_store
 from kvpoll.sim.campaigns.campaign import played
 from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.ray_campaign import played_on_ray
@@ -37,8 +36,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
         screen.prose(str(prepared.played))
 
     identity = prepared.identity
-    store = open_released_store(arguments.store, prepared) or open_store(arguments.store, identity)
-    records, other_sections, append_to_store = store
+    records, other_sections, append_to_store = open_store(arguments.store, identity)
     earlier = [section_summary(section, identity) for section in other_sections if section.results]
     missing = [seed for seed in wanted if seed not in records]
     if not arguments.json:
@@ -66,8 +64,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
         return INTERRUPTED
     if any(record["verdict"] == CRASHED for record in done):
         return DEFECT
-    is_strict = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
-    return exit_status(conclusion, screen, require_checked=is_strict)
+    return exit_status(conclusion, screen, require_checked=arguments.require_checked)
 
 
 def _play(
@@ -83,7 +80,7 @@ def _show_store(store: str, earlier: list[Record], stored_seeds: int, screen: Sc
     """Print what the store has already: the seeds of other runs, and those of this one."""
     for section in earlier:
         difference = ", ".join(section["differs_in"])
-        if "run" in section["identity"]:  # The first release stored only one digest of all.
+        if "run" in section["identity"]:  # A converted folder has only one digest of all.
             difference = "run or simulator"
         screen.say(
             f"{store} keeps {plural(section['seeds'], 'seed')} from another {difference} "

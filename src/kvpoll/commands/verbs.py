@@ -22,7 +22,6 @@ from typing import Final, Protocol, cast
 from kvpoll import __version__
 from kvpoll.commands.encoding import escape_unprintable
 from kvpoll.commands.options import Paragraphs, Parser
-from kvpoll.commands.released.flags import rewritten
 from kvpoll.commands.screen import (
     BAD_INPUT,
     DEFECT,
@@ -64,16 +63,10 @@ VERBS: Final = {
     "up": "Start a local cluster of real processes under load, watch it and inject faults.",
     "serve": "Run the bootstrap server, where prefill ranks register and decode ranks find them.",
     "doctor": "Test the transports of this machine, or qualify the KV path between two hosts.",
+    "convert": "Write a file of an earlier release in today's format.",
     "bench": "Benchmark kvpoll against comparable tools on this machine (needs a checkout).",
 }
 
-RELEASED_VERBS: Final = {
-    "campaign": (
-        "Run many seeds with swarm faults into a SQLite store; like `kvpoll run --seeds N --swarm`."
-    ),
-    "convert": "Write a model, scenario or spec file of the first release in today's formats.",
-}
-"""Subcommands for users of the first release, in ``released/``. The main help leaves them out."""
 
 EXAMPLES: Final = {
     "demo": ("kvpoll demo",),
@@ -98,6 +91,7 @@ EXAMPLES: Final = {
     "up": ("kvpoll up --kill decode0 --at 5 --for 3",),
     "serve": ("kvpoll serve --port 8998",),
     "doctor": ("kvpoll doctor shm tcp",),
+    "convert": ("kvpoll convert campaign.sqlite",),
     "bench": ("kvpoll bench steps",),
 }
 
@@ -226,12 +220,12 @@ def parser_of(verb: str) -> Parser:
 
     Raises BadInput for an unknown one, with the nearest valid name.
     """
-    if verb not in VERBS and verb not in RELEASED_VERBS:
+    if verb not in VERBS:
         raise BadInput(f"unknown subcommand {verb!r}{nearest(verb, VERBS)}")
-    module = _implementation(verb)
+    module = cast(Subcommand, import_module(f"kvpoll.commands.{verb}"))
     parser = Parser(
         prog=f"kvpoll {verb}",
-        description=(VERBS | RELEASED_VERBS)[verb],
+        description=VERBS[verb],
         formatter_class=Paragraphs,
     )
     parser.add_argument(
@@ -248,17 +242,11 @@ def parser_of(verb: str) -> Parser:
     return parser
 
 
-def _implementation(verb: str) -> Subcommand:
-    if verb in VERBS:
-        return cast(Subcommand, import_module(f"kvpoll.commands.{verb}"))
-    return cast(Subcommand, import_module(f"kvpoll.commands.released.{verb}"))
-
-
 def read(words: Sequence[str]) -> argparse.Namespace:
     """Parse one command line that starts with its subcommand. Raises BadInput."""
     verb, *rest = words
     parser = parser_of(verb)
-    arguments, unknown = parser.parse_known_args(rewritten(verb, rest))
+    arguments, unknown = parser.parse_known_args(rest)
     if unknown:
         given = unknown[0].partition("=")[0]
         if not given.startswith("-"):

@@ -8,29 +8,15 @@ The output is ``pinned.csv``, or for a release a file in ``released/``:
 
 import logging
 import sys
-import time
-from types import SimpleNamespace
 
 from support.histories import DEPLOYMENTS, histories
-
-import kvpoll
-from kvpoll.runtime import system
-from kvpoll.runtime.hosting import loop
 
 ROOMS_AT_ONCE = 400
 """Fewer than a decode rank's limits on its lookups, so that the histories stay independent."""
 
 
-def add_clock_module():
-    """Let ``ManualClock`` drive release 0.5.0, whose loop reads the time directly."""
-    system.clock = SimpleNamespace(now_s=time.monotonic, wall_s=time.monotonic)
-    loop.time = SimpleNamespace(monotonic=lambda: system.clock.now_s())
-
-
 def main():
     logging.disable(logging.CRITICAL)
-    if kvpoll.__version__ == "0.5.0":
-        add_clock_module()
     from integration.histories.history_player import play
 
     rows = {history: [] for history in histories()}

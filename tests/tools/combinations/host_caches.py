@@ -34,7 +34,6 @@ def install_sglang():
     from sglang.srt.mem_cache import l2_transfer
     from sglang.srt.mem_cache.pool_host import common, mha
 
-    # The released path, as this also runs with the last release.
     from kvpoll.harness.servers.cpu_kernels import ignore_pinning
 
     def copy(src_layers, dst_layers, src_indices, dst_indices, page_size):

@@ -21,15 +21,12 @@ def sglang(arguments, mistake):
 def vllm(arguments):
     log_version()
     from kvpoll.harness.servers import vllm as harness
-    from kvpoll.harness.servers.server import delayed
 
     # isort: split
     from vllm import ModelRegistry
     from vllm.entrypoints.launchers.api_server import entry
     from vllm.model_executor.models.qwen3_moe import Qwen3MoeForCausalLM
 
-    if not hasattr(harness, "delay_any_model"):  # Before 0.7.0, it delays only Llama.
-        Qwen3MoeForCausalLM.forward = delayed(Qwen3MoeForCausalLM.forward)
     # else a new process inspects it
     ModelRegistry.register_model("Qwen3MoeForCausalLM", Qwen3MoeForCausalLM)
     fit_experts_to_cpu()

@@ -10,6 +10,7 @@ import re
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -101,3 +102,17 @@ def test_without_aiohttp_it_says_what_to_install() -> None:
         done.stderr
         == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll'\n"
     )
+
+
+def test_serve_enforces_the_limits_of_its_flags():
+    command = processes.kvpoll(
+        "serve", "--port", 0, "--json", "--max-query-rooms", 2, "--max-body-bytes", 99
+    )
+    statuses = []
+    with processes.Process(command, forked=True) as server:
+        connection = HTTPConnection("127.0.0.1", json.loads(server.read_line())["port"])
+        for rooms in ([1, 2], [1, 2, 3], [10**17] * 9):
+            connection.request("POST", "/query_dp_ranks", json.dumps({"bootstrap_rooms": rooms}))
+            answer = connection.getresponse()
+            statuses.append((answer.status, b"99 bytes" in answer.read()))
+    assert statuses == [(200, False), (413, False), (413, True)]

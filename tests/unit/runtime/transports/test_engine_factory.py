@@ -126,7 +126,7 @@ def test_mooncake_is_refused_where_other_machines_could_reach_it() -> None:
 
 def test_a_namespace_with_only_loopback_is_recognised() -> None:
     """Read by ioctl: /sys still shows the interfaces of the machine in there."""
-    script = "from kvpoll.runtime.transports.mooncake import *\nleave_network()\nprint(open_interfaces())"
+    script = "from kvpoll.runtime.transports.mooncake import *\nfrom kvpoll.runtime.system.linux import leave_network\nleave_network()\nprint(open_interfaces())"
     alone = {"OPENBLAS_NUM_THREADS": "1"}  # numpy's threads could not go along
     told = processes.run(processes.python("-c", script), variables=alone, status=None)
     if "cannot create a network namespace" in told.stderr:

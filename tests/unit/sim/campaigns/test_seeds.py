@@ -339,7 +339,7 @@ def test_a_file_that_is_no_store_is_refused_and_left_alone(tell: Any, text: str)
     status, _, err = tell("run", "small.toml", "--seeds", "1", "--store", "notes")
     assert (status, err) == (
         2,
-        "kvpoll: notes:1: it was not written by `kvpoll run --seeds`; choose another --store\n",
+        "kvpoll: notes:1: it was not written by `kvpoll run --seeds`; choose another --store, or use `kvpoll convert` on a SQLite or folder store\n",
     )
     assert Path("notes").read_text() == text
 

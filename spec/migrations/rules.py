@@ -1,5 +1,4 @@
-"""Maps the rules of the first release to defects, for ``--set``, a scenario's ``rules`` and
-``Settings(rules=)``.
+"""Maps the rules of the first release to defects. Stored profile labels and scenarios name them.
 
 All other rules kept their names and values, as decisions, timeouts and limits.
 """
@@ -8,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Final
+
+from kvpoll.spec.source import BadInput, nearest
 
 RULES: Final[dict[str, dict[str, str | None]]] = {
     "clear_leaves": {"tombstone": None, "nothing": "cleared-rooms-are-forgotten"},
@@ -63,3 +64,13 @@ def rules_among(values: Mapping[str, object]) -> dict[str, str]:
         if name in RULES and not is_decision:
             rules[name] = str(value)
     return rules
+
+
+def defects_under(rule: str, value: str, defects: list[str]) -> list[str]:
+    """Return the names of a profile's defects once a rule has this value. Raises BadInput."""
+    if value not in RULES[rule]:
+        raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
+    wanted = RULES[rule][value]
+    unwanted = set(RULES[rule].values()) - {wanted}
+    kept = [name for name in defects if name not in unwanted]
+    return kept if wanted is None or wanted in kept else [*kept, wanted]

@@ -3,7 +3,7 @@
 Formats 1 and 2 have no key ``format``. Format 1 also has two other kinds of file: a *model*, which
 was the explorer's input, and a counterexample with a ``[schedule]`` of that model's moves.
 
-Nothing here rejects a malformed scenario. It passes through unchanged, and ``scenario.py`` reports
+Nothing here rejects a malformed scenario. It passes through unchanged, and its reader reports
 the mistake with its line.
 """
 
@@ -17,15 +17,6 @@ from kvpoll.spec.protocol import base_of, changes_of
 from kvpoll.spec.source import Source
 
 Document = dict[str, Any]
-
-FORMAT: Final = 3
-"""The format of most of today's scenario files. The first two had no key ``format``."""
-
-WITH_START_UP: Final = 4
-"""This format adds two steps of an ``order``, and defects of format 2.
-
-A file is written with the lowest number that can hold it, as a trace is.
-"""
 
 TIMEOUT_BOUND_S: Final = 240.0
 """The only bound that format 2 put on a request that waits for a lost message: that of L1."""
@@ -83,20 +74,11 @@ REQUEST_KEYS: Final = {
 
 
 def upgraded(source: Source, bundled: Path) -> Document:
-    """Return the data of a scenario file in today's format. Raises BadInput.
+    """Return the data of a file without ``format``, in today's format. Raises BadInput.
 
     bundled: the folder of the explorer's scenarios, which a counterexample may name as its model.
     """
     data = source.data
-    if "format" in data:
-        if type(data["format"]) is not int or data["format"] not in (FORMAT, WITH_START_UP):
-            raise source.error(
-                ("format",),
-                f"unknown scenario format {data['format']!r}; "
-                f"this kvpoll reads format = {FORMAT} or {WITH_START_UP}, "
-                "and older files without that key",
-            )
-        return data
     if "model" in data and "workload" not in data:
         return _from_model(source)
     if isinstance(data.get("schedule"), dict):

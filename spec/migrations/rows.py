@@ -11,99 +11,21 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TypeVar
 
-from kvpoll.spec.rows import IGNORED, POSITION, Line, Row, read_lines
-from kvpoll.spec.source import Place, Source
-from kvpoll.spec.tables import PAIRS, Key, Role, always_matches, check_line, keys_of
+from kvpoll.spec.edits import Edit, has_row, outdated_cells
+from kvpoll.spec.rows import IGNORED, POSITION, Line, Row
+from kvpoll.spec.tables import Key, Role, always_matches, keys_of
 
 Word = TypeVar("Word")
-
-_EDIT: Final = {"role": str, "fact": str, "was": list, "now": list}
-
-
-class Edit(NamedTuple):
-    """Holds adjacent rows of one cell of a role, before and after an edit.
-
-    below: the row after them, which the edit has left alone, if its entry names one.
-    """
-
-    role: str
-    cell: Key
-    was: tuple[Row, ...]
-    now: tuple[Row, ...]
-    below: Row | None = None
-
-
-def read_edits(
-    source: Source, roles: Mapping[str, Role], actions: Iterable[str]
-) -> tuple[Edit, ...]:
-    """Parse ``superseded.toml``. Raises BadInput."""
-    source.require_forms((), source.data, {"edit": tuple})
-    edits = []
-    for index, entry in enumerate(source.data.get("edit", ())):
-        place = ("edit", index)
-        source.require_forms(place, entry, _EDIT, needed=_EDIT, what="an edit")
-        source.require_known((*place, "role"), [entry["role"]], roles, "role")
-        role = roles[entry["role"]]
-        source.require_known((*place, "fact"), [entry["fact"]], (*role.facts, PAIRS), "fact")
-        was = _read_cells(source, place, "was", role, actions)
-        now = _read_cells(source, place, "now", role, actions)
-        for cell, rows in was.items():
-            edit = _without_context(Edit(role.name, cell, rows, now.get(cell, ())))
-            if problem := _describe_problem(edit, role):
-                raise source.error(place, problem)
-            edits.append(edit)
-    return tuple(edits)
-
-
-def _read_cells(
-    source: Source, place: Place, key: str, role: Role, actions: Iterable[str]
-) -> dict[Key, tuple[Row, ...]]:
-    entry = source.table(place)
-    cells: dict[Key, tuple[Row, ...]] = {}
-    for line in read_lines(source, (*place, key), entry[key]):
-        check_line(source, line, entry["fact"], role.states, role.leases, actions)
-        for cell in keys_of(line, entry["fact"]):
-            cells[cell] = (*cells.get(cell, ()), line.row)
-    return cells
-
-
-def _without_context(edit: Edit) -> Edit:
-    """Drop the rows at either end that the edit has left alone."""
-    while edit.was and edit.now and edit.was[-1].does(edit.now[-1]):
-        edit = edit._replace(was=edit.was[:-1], now=edit.now[:-1], below=edit.now[-1])
-    while edit.was and edit.now and edit.was[0].does(edit.now[0]):
-        edit = edit._replace(was=edit.was[1:], now=edit.now[1:])
-    return edit
-
-
-def _describe_problem(edit: Edit, role: Role) -> str | None:
-    """Describe why some defect could not be migrated with this edit. Returns None if all can."""
-    state, trigger = edit.cell
-    if trigger not in role.facts:
-        return None  # A pair of states needs no row.
-    if not edit.now and edit.was and edit.below is None:
-        return f"a removed row needs its place in {state}; add the row below it to `was` and `now`"
-    if always_matches(edit.was) != always_matches(edit.now):
-        return f"only one of `was` and `now` has the row without guards of {state}; add the other's"
-    return None
 
 
 def migrated(
     lines: Sequence[tuple[str, Line]], role: Role, edits: Sequence[Edit]
 ) -> list[tuple[str, Line]]:
     """Return a defect's lines for one role, each with its fact, so that they fit today's rows."""
-    outdated = {
-        cell
-        for trigger, line in lines
-        for cell in keys_of(line, trigger)
-        if line.sign == "-" and not _has(role.cells.get(cell, ()), line.row)
-    }
-    if not outdated:
-        return list(lines)
-
+    outdated = outdated_cells(lines, role)
     # An edit may treat the states of a line differently, so each cell gets lines of its own.
     by_cell: dict[tuple[str, Key], list[Line]] = {}
     for trigger, line in lines:
@@ -121,15 +43,11 @@ def migrated(
     return result
 
 
-def _has(rows: Iterable[Row], wanted: Row) -> bool:
-    return any(row.does(wanted) for row in rows)
-
-
 def _after(edit: Edit, lines: list[Line]) -> list[Line]:
     """Rewrite the lines of one cell for one edit."""
     lines = [_moved(line, edit) if line.sign == POSITION else line for line in lines]
-    quotes = [line for line in lines if line.sign == "-" and _has(edit.was, line.row)]
-    if all(_has(edit.now, line.row) for line in quotes):
+    quotes = [line for line in lines if line.sign == "-" and has_row(edit.was, line.row)]
+    if all(has_row(edit.now, line.row) for line in quotes):
         return lines
     if len(edit.was) == 1 and edit.now:
         return list(_following(edit, lines))
@@ -145,7 +63,7 @@ def _after(edit: Edit, lines: list[Line]) -> list[Line]:
 def _moved(position: Line, edit: Edit) -> Line:
     """Let a position follow an edit of the row that marks it."""
     successor = edit.now[0] if edit.now else edit.below
-    if successor is not None and _has(edit.was, position.row):
+    if successor is not None and has_row(edit.was, position.row):
         return position._replace(row=successor)
     return position
 

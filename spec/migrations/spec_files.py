@@ -48,6 +48,9 @@ WORDS: Final = {
 }
 """Guards and updates that have been renamed."""
 
+IN_PYTHON: Final = f"{__name__}.SpecFile(FILE).protocol() in Python"
+"""The way to use a file that edits the bounds of invariants."""
+
 PROSE: Final = ("title", "source", "defect", "transition", "joint")
 
 

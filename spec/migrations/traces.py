@@ -12,9 +12,6 @@ from typing import Any, Final
 
 Fields = dict[str, Any]
 
-BEGINNINGS: Final = ('{"t":', b'{"t":')
-"""That release began the line of an event in this way. Later ones begin with "event"."""
-
 UNABLE: Final = "no request can finish"
 """This mark stands for ``able = false`` in a health report.
 
