@@ -10,7 +10,6 @@ import os
 import shlex
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
 
@@ -26,8 +25,7 @@ from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.hooks.doubts import doubts as idle_hooks
 from kvpoll.sim.inputs.scenario_text import write
-from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning
-from kvpoll.sim.outcomes.examples import among_examples, is_hypothesis_searching
+from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, worth_a_warning
 from kvpoll.sim.outcomes.findings import (
     SAVED,
     Counterexample,
@@ -37,6 +35,7 @@ from kvpoll.sim.outcomes.findings import (
     Violation,
 )
 from kvpoll.sim.outcomes.run_checks import conclude_run
+from kvpoll.sim.outcomes.samples import is_example
 from kvpoll.sim.outcomes.search_checks import conclude_search
 from kvpoll.sim.simulator.run import Progress
 from kvpoll.spec.invariants import Invariant
@@ -86,7 +85,7 @@ class Options(TypedDict, total=False):
 def run(
     scenario: ScenarioLike = MAIN,
     *,
-    seed: int = 0,
+    seed: int | None = None,
     record: IO[str] | None = None,
     events: list[Any] | None = None,
     progress: Progress | None = None,
@@ -95,7 +94,7 @@ def run(
     """Simulate one seed of a scenario and check the invariants.
 
     * scenario: a bundled scenario's name, a file's path, or its content as a dictionary.
-    * seed: determines the run; the same seed repeats it.
+    * seed: determines the run; the same seed repeats it. The default is 0.
     * record: an open text file that receives the trace.
     * events: a list that receives the trace's events.
     * progress: called with the simulated seconds so far and in total.
@@ -109,10 +108,9 @@ def run(
     that cannot be run, and TypeError for an unknown option.
     """
     prepared = _prepared(scenario, options)
-    prepared.require_requests([seed])
-    outcome = prepared.run(seed, trace=record, collect=events, progress=progress)()
-    result = RunResult(prepared, outcome, conclude_run(prepared, outcome))
-    result = replace(result, conclusion=among_examples(result.conclusion, result.faults_fired))
+    prepared.require_requests([seed or 0])
+    outcome = prepared.run(seed or 0, trace=record, collect=events, progress=progress)()
+    result = RunResult(prepared, outcome, conclude_run(prepared, outcome), seed is not None)
     if not outcome.interrupted:
         of_hooks = idle_hooks(prepared.protocol, prepared.profile.hooks, outcome.uncalled)
         _warn_of_doubts(result, of_hooks)
@@ -121,8 +119,8 @@ def run(
 
 def _warn_of_doubts(result: RunResult | ExploreResult, of_hooks: Sequence[str] = ()) -> None:
     """Warn the caller of ``run`` or ``explore`` if the result tests less than it seems to."""
-    if not is_hypothesis_searching():
-        for text in result.untested:
+    if not is_example():
+        for text in [*result.conclusion.missing, *worth_a_warning(result.conclusion)]:
             warnings.warn(text, HookWarning if text in of_hooks else UncheckedWarning, stacklevel=3)
     for text in result.prepared.protocol.limit_warnings(result.prepared.profile):
         warnings.warn(text, stacklevel=3)
@@ -188,7 +186,7 @@ def explore(
         str(depth),
     ] * bool(depth)
     words += ["--first"] * first + ["--no-liveness"] * (not liveness)
-    conclusion = among_examples(conclude_search(prepared, explored), faults_fired=())
+    conclusion = conclude_search(prepared, explored)
     result = ExploreResult(prepared, explored, found, shlex.join(words), conclusion)
     is_from_command_line = isinstance(scenario, Prepared)  # which prints its own warnings
     if not is_from_command_line:

@@ -7,7 +7,7 @@ truth values of results all come from there.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Any
 
@@ -27,8 +27,9 @@ class Conclusion:
     * is_broken: something broke, or an expected violation did not come.
     * undecided: why the check did not reach its end, as in an incomplete search.
     * idle: what the user asked for and never took effect, such as a fault or an invariant.
-    * doubts: what a healthy check may leave out, such as a drawn fault that missed.
+    * doubts: what a check has left out and the user can add, such as a fault that was cut short.
     * tolerated: the violations that only a wildcard allows.
+    * misses: the drawn faults that missed while others fired, as in most healthy runs.
 
     It is true only if its status is ``HOLDS``.
     """
@@ -38,12 +39,13 @@ class Conclusion:
     idle: Sequence[str] = ()
     doubts: Sequence[str] = ()
     tolerated: Sequence[str] = ()
+    misses: Sequence[str] = ()
 
     def status(self, *, require_checked: bool = False) -> Status:
         """Return the result. With ``require_checked``, the warnings count too."""
         if self.is_broken or (require_checked and self.tolerated):
             return Status.BREAKS
-        if self.missing or (require_checked and self.doubts):
+        if self.missing or (require_checked and self.untested):
             return Status.INCONCLUSIVE
         return Status.HOLDS
 
@@ -58,9 +60,18 @@ class Conclusion:
         return [*self.undecided, *self.idle]
 
     @property
+    def untested(self) -> list[str]:
+        """What keeps the check from a verdict with ``require_checked``."""
+        return [*self.missing, *self.doubts, *self.misses]
+
+    @property
     def warnings(self) -> list[str]:
         """What counts only with ``require_checked``."""
-        return [*self.doubts, *self.tolerated]
+        return [*self.doubts, *self.misses, *self.tolerated]
+
+    def as_one_of_several(self) -> Conclusion:
+        """Return what holds for a sample, if another may still show the effects that it lacks."""
+        return replace(self, idle=(), misses=[*self.idle, *self.misses])
 
     def as_json(self) -> dict[str, Any]:
         """Return the key "verdict", and "missing" if that is "inconclusive"."""
@@ -80,6 +91,7 @@ def of_all(checks: Sequence[Conclusion]) -> Conclusion:
         idle=_in_any(check.idle for check in checks),
         doubts=_in_any(check.doubts for check in checks),
         tolerated=_in_any(check.tolerated for check in checks),
+        misses=_in_any(check.misses for check in checks),
     )
 
 
@@ -93,6 +105,7 @@ def of_samples(samples: Sequence[Conclusion]) -> Conclusion:
         idle=_in_every([sample.idle for sample in samples]),
         doubts=_in_every([sample.doubts for sample in samples]),
         tolerated=_in_any(sample.tolerated for sample in samples),
+        misses=_in_every([sample.misses for sample in samples]),
     )
 
 

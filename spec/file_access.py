@@ -63,6 +63,11 @@ def has_gzip_name(path: Path) -> bool:
     return path.suffix.lower() == ".gz"
 
 
+def unpacked_name(path: Path) -> Path:
+    """Return the name without .gz, whose suffix says what the file holds."""
+    return path.with_suffix("") if has_gzip_name(path) else path
+
+
 def encoded_for(path: Path, data: bytes) -> bytes:
     """Return the bytes to store in a file of this name."""
     return gzip.compress(data, mtime=0) if has_gzip_name(path) else data

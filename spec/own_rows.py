@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import Row
@@ -29,3 +29,12 @@ def unfired_rows(profile: Profile, fired: Collection[Row]) -> list[str]:
     """Return the "file:line" of each row of the user's that is not among these."""
     rows = [row for table in profile.roles for row in own_rows(profile, table)]
     return list(dict.fromkeys(row.place for row in rows if row not in fired))
+
+
+def idle_rows(places: Iterable[str]) -> list[str]:
+    """Describe the user's rows that never fired, given the "file:line" of each."""
+    return [
+        f"your row at {place} never fired; use a scenario that reaches it, "
+        "or check its states and guards, and the rows above it"
+        for place in places
+    ]

@@ -33,6 +33,7 @@ from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.defects import Defect
+from kvpoll.spec.file_access import unpacked_name
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, base_of, changes_of, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
@@ -344,7 +345,7 @@ def prepare(
         plan = replace(plan, hooks=[*plan.hooks, *map(loading.reference_to, hooks)])
 
     path = find(plan.scenario)
-    scenario = parse_scenario(Source(path, text), protocol, path.stem)
+    scenario = parse_scenario(Source(path, text), protocol, unpacked_name(path).stem)
     if plan.minutes is not None:
         scenario = replace(scenario, timing=replace(scenario.timing, hostile_s=plan.minutes * 60))
     # This comes before the adapter, which drops the expectations and their labels.

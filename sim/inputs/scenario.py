@@ -34,6 +34,7 @@ from kvpoll.sim.inputs.scenario_workload import Workload, read_workload
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.spec.defects import Defect
+from kvpoll.spec.file_access import unpacked_name
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
 
@@ -362,7 +363,7 @@ def load_scenario(path: Path, protocol: Protocol) -> Scenario:
 
     Raises BadInput with the file and line of a mistake.
     """
-    return parse_scenario(Source(path), protocol, path.stem)
+    return parse_scenario(Source(path), protocol, unpacked_name(path).stem)
 
 
 def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import warnings
+from collections.abc import Mapping
 from typing import Final
 
+from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.invariants.coverage import Coverage, never_called
 from kvpoll.spec.protocol import Protocol
 
@@ -19,20 +21,26 @@ class PartialDefectWarning(UserWarning):
     """A run holds with a known bug's decisions, but it lacks that bug's table rows."""
 
 
-def idle_invariants(protocol: Protocol, coverage: Mapping[str, Coverage]) -> list[str]:
-    """Describe each of the user's invariants that was never called, and should have been."""
-    return [
+def idle_invariant(name: str) -> str:
+    """Say that this invariant of the user's was never called."""
+    return (
         f"your invariant {name} was never called, so it checked nothing; use a scenario in which "
         "its events occur, or declare `forbids_event=True` if they must not"
-        for name in never_called(coverage)
-        if not protocol.invariants[name].forbids_event
-    ]
+    )
 
 
-def idle_rows(places: Iterable[str]) -> list[str]:
-    """Describe the user's rows that never fired, given the "file:line" of each."""
+def idle_invariants(protocol: Protocol, coverage: Mapping[str, Coverage]) -> list[str]:
+    """Describe each of the user's invariants that was never called, and should have been."""
+    known = protocol.invariants
     return [
-        f"your row at {place} never fired; use a scenario that reaches it, "
-        "or check its states and guards, and the rows above it"
-        for place in places
+        idle_invariant(name) for name in never_called(coverage) if not known[name].forbids_event
     ]
+
+
+def worth_a_warning(conclusion: Conclusion) -> list[str]:
+    """Return what Python should warn of, besides what is missing for a verdict.
+
+    A healthy run has misses, so they count only if a filter makes an error of this very category.
+    """
+    is_strict = any(rule[0] == "error" and rule[2] is UncheckedWarning for rule in warnings.filters)
+    return [*conclusion.doubts, *(conclusion.misses if is_strict else ())]

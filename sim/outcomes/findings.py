@@ -17,6 +17,7 @@ from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations, unlisted
 from kvpoll.sim.outcomes.run_checks import fault_name
+from kvpoll.sim.outcomes.samples import among_examples
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
 from kvpoll.sim.outcomes.steps import steps_of
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
@@ -110,11 +111,12 @@ class RunResult:
     prepared: Prepared
     outcome: Outcome
     conclusion: Conclusion
+    has_chosen_seed: bool = False
 
     @property
     def holds(self) -> bool:
         """Whether all that you asked for took effect, and every invariant held."""
-        return bool(self.conclusion)
+        return bool(among_examples(self.prepared, self.conclusion, self.faults_fired))
 
     @property
     def interrupted(self) -> bool:
@@ -158,7 +160,7 @@ class RunResult:
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        return [*self.conclusion.missing, *self.conclusion.doubts]
+        return self.conclusion.untested
 
     @property
     def deviations(self) -> list[str]:
@@ -219,7 +221,7 @@ class ExploreResult:
     @property
     def holds(self) -> bool:
         """Whether the search is complete, all that you asked for took effect, and nothing broke."""
-        return bool(self.conclusion)
+        return bool(among_examples(self.prepared, self.conclusion, faults_fired=()))
 
     @property
     def complete(self) -> bool:
@@ -244,7 +246,7 @@ class ExploreResult:
     @property
     def untested(self) -> list[str]:
         """What makes ``require_checked`` fail, one sentence each."""
-        return [*self.conclusion.missing, *self.conclusion.doubts]
+        return self.conclusion.untested
 
     @property
     def coverage(self) -> Mapping[str, Coverage]:
@@ -373,7 +375,8 @@ class ShrinkResult:
 def _verdict(result: RunResult | ExploreResult) -> str:
     if names := ", ".join(violation.invariant for violation in result.violations):
         return f"violates {names}"
-    return "holds" if result.holds else f"no verdict ({'. '.join(result.conclusion.missing)})"
+    conclusion = result.conclusion
+    return "holds" if conclusion else f"no verdict ({'. '.join(conclusion.missing)})"
 
 
 def _save_scenario(prepared: Prepared) -> None:

@@ -13,13 +13,13 @@ from typing import Any, Final
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.hooks.doubts import doubts as idle_hooks
 from kvpoll.sim.inputs.faults import table
-from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants, idle_rows
+from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants
 from kvpoll.sim.outcomes.results import as_object, mismatches, unlisted_messages
 from kvpoll.sim.outcomes.unapplied import Tool, unapplied, without_effect
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.conclusion import Conclusion, of_samples
 from kvpoll.spec.invariants.coverage import total_of
-from kvpoll.spec.own_rows import unfired_rows
+from kvpoll.spec.own_rows import idle_rows, unfired_rows
 
 Record = Mapping[str, Any]
 
@@ -47,7 +47,8 @@ def conclude_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> Co
     return replace(
         conclusion,
         undecided=[FELL_BEHIND] if outcome.inconclusive else [],
-        doubts=[*conclusion.doubts, *_missed_draws(prepared, record), *outcome.caveats],
+        doubts=[*conclusion.doubts, *outcome.caveats],
+        misses=list(_missed_draws(prepared, record)),
     )
 
 
@@ -69,8 +70,8 @@ def conclude_seeds(prepared: Prepared, records: Sequence[Record]) -> Conclusion:
     if prepared.has_own_faults or NO_DRAWN_FAULT in conclusion.idle:
         return conclusion
     if kinds := ", ".join(unfired_in_seeds(records)):
-        doubt = f"drawn faults that never fired in any seed: {kinds}; run more seeds"
-        return replace(conclusion, doubts=[*conclusion.doubts, doubt])
+        missed = f"drawn faults that never fired in any seed: {kinds}; run more seeds"
+        return replace(conclusion, misses=[missed])
     return conclusion
 
 

@@ -6,9 +6,10 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants, idle_rows
+from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants
 from kvpoll.sim.outcomes.unapplied import unapplied, without_effect
 from kvpoll.spec.conclusion import Conclusion
+from kvpoll.spec.own_rows import idle_rows
 
 if TYPE_CHECKING:
     from kvpoll.sim.explorer.explore import Explored

@@ -173,6 +173,9 @@ def _ignored_keys(prepared: Prepared, tool: Tool) -> Iterator[str]:
         unread = [key for key in changed if key not in READ_BY_ENGINES]
         yield from _warn_if_any("--engine", unread)
         return
+    # What only a transport's preset has set is nothing that the user could leave out.
+    text = prepared.scenario.source.text
+    changed = [key for key in changed if key not in GUARANTEES or key in text]
     for mode in (tool, *_modes_of(prepared)):
         ignored = IGNORED[mode]
         unread = [key for key in changed if key in ignored.keys]

@@ -62,7 +62,8 @@ def topology_for(name):
 def scenario_with(name):
     """Return a scenario in which two requests meet the fault. Each takes a second on each stage."""
     topology = topology_for(name)
-    prefill = topology.get("prefill", {}) | {"tokens_per_s": 4000}
+    speed = {} if topology.get("scheduler") == "direct" else {"tokens_per_s": 4000}
+    prefill = topology.get("prefill", {}) | speed
     requests = [{"at_s": at_s, "input_tokens": 4000, "output_tokens": 2} for at_s in (3, 7)]
     return {
         "format": 3,

@@ -10,7 +10,6 @@ import argparse
 import multiprocessing
 import random
 import sys
-import warnings
 from collections import Counter
 from functools import partial
 from pathlib import Path
@@ -18,18 +17,18 @@ from typing import NamedTuple
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
+from support.generated_runs import run_sample
 from support.histories import DEPLOYMENTS, histories
 from support.history_scenarios import known_limits, scenario_of
 from tools import wide_swarm
 
-from kvpoll import sim
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import prolonged
 from kvpoll.sim.inputs.scenario_text import fault_entry, read, write
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
-from kvpoll.testing import UncheckedWarning, strategies
+from kvpoll.testing import strategies
 
 BUSY_S = 15
 """Most requests arrive, and all faults of a swarm begin, before this time."""
@@ -170,7 +169,7 @@ def check(out, run):
         scenario = scenario_of(*scenario)
     elif callable(scenario):
         scenario = scenario()
-    result = sim.run(scenario, adapter=adapter)
+    result = run_sample(scenario, adapter=adapter)
     limits |= wide_swarm.known_limits(scenario, result)
     found = [each for each in result.violations if each.invariant not in limits]
     if not found:
@@ -199,7 +198,6 @@ def summary(results):
 
 
 def main():
-    warnings.simplefilter("ignore", UncheckedWarning)  # Many drawn faults meet no request.
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "scenarios", type=int, nargs="?", default=2000, help="generated scenarios per adapter"

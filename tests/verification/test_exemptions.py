@@ -1,6 +1,7 @@
 """In whole runs, an exemption hides no bug beyond its fault, and a healthy wait raises no alarm."""
 
 import pytest
+from support.generated_runs import run_sample
 
 from kvpoll import sim
 from kvpoll.sim.hooks import RouterHooks
@@ -76,20 +77,19 @@ def test_a_hang_under_the_pull_protocol_blames_no_rank():
     assert violated.text == "the client has no answer 240 s after admission"
 
 
-# The scenarios were written for the push protocol, so some of their faults and settings miss.
-@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", ["", "engines", "field", "small", "clock", "pairing", "pull"])
 def test_the_reference_holds_on_every_scenario_that_the_pull_protocol_can_run(folder):
     results = {}
     for name in names_available(folder):
         try:
-            results[name] = broken(sim.run(name, **PULL))
+            results[name] = run_sample(name, profile="reference", changes=["transfer=pull"])
         except BadInput as error:
             if "transfer=pull" not in str(error):
                 raise
-    assert results
-    assert results == {name: set() for name in results}
+    # The scenarios were written for the push protocol, so some of their faults miss.
+    assert any(any(result.faults_fired) for result in results.values())
+    assert [name for name, result in results.items() if broken(result)] == []
 
 
 @pytest.mark.parametrize("kind", ["write_fail", "write_partial", "pp_abort", "message_duplicate"])

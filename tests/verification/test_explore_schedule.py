@@ -3,13 +3,13 @@
 import json
 
 import pytest
+from support.expected_warnings import warns_if
 from support.markers import quick
 
 from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario_text import write
-
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+from kvpoll.testing import UncheckedWarning
 
 REQUEST = {"at_s": 3, "input_tokens": 512, "output_tokens": 2}
 
@@ -94,13 +94,15 @@ def test_a_client_that_leaves_is_explored():
 def test_a_fault_that_its_target_never_meets_has_not_fired():
     unused = {"kind": "write_fail", "target": "P1", "share": 1.0}
     two_engines = scenario(unused, topology={"prefill": {"count": 2}}, timing={"probes": 0})
-    assert sim.explore(two_engines).unfired == ["write_fail"]
+    with pytest.warns(UncheckedWarning, match="never fired"):
+        assert sim.explore(two_engines).unfired == ["write_fail"]
 
 
 @pytest.mark.parametrize(("for_s", "is_checked"), [(1, True), (45, False)])
 def test_a_wait_that_outlasts_the_retries_leaves_their_invariants_unchecked(for_s, is_checked):
     pause = {"kind": "scheduler_pause", "target": "D0", "at_s": 2, "for_s": for_s}
-    result = sim.explore(scenario(pause, timing={"hostile_s": 60, "probes": 1}))
+    with warns_if(not is_checked, "can outlast"):
+        result = sim.explore(scenario(pause, timing={"hostile_s": 60, "probes": 1}))
     assert result.complete
     assert ("L4" not in result.unchecked) == is_checked
     assert (result.untested == []) == is_checked

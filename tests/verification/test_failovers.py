@@ -3,6 +3,7 @@
 import random
 
 import pytest
+from support.generated_runs import run_drawn
 from support.histories import DEPLOYMENTS, Deployment, histories
 from support.history_scenarios import ROOM, known_limits, scenario_of
 
@@ -72,13 +73,11 @@ def test_a_prefill_that_does_not_wait_fails_a_healthy_request(routing):
     assert "L8" in broken(sim.run(scenario, values={"failover_wait_s": 0}))
 
 
-# In some of the generated histories, an abort comes after its request has ended.
-@pytest.mark.filterwarnings(r"ignore:your fault never fired. \w+_abort")
 @pytest.mark.parametrize("deployment", DEPLOYMENTS, ids="/".join)
 def test_the_reference_holds_in_a_sample_of_histories(deployment):
     possible = list(filter(deployment.allows, histories()))
     for history in random.Random("/".join(deployment)).sample(possible, 6):
-        result = sim.run(scenario_of(history, deployment))
+        result = run_drawn(scenario_of(history, deployment))
         assert broken(result) <= known_limits(history, deployment), history
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import pytest
 from builders import defect_pages
 from support import processes
+from support.generated_runs import run_sample
 from support.markers import quick
 
 from kvpoll import sim
@@ -349,7 +350,7 @@ def changed(part, name, how):
 def trace_of(scenario, *classes):
     """The events of a run, without the mark which shows that its hooks were called."""
     events = []
-    sim.run(scenario, hooks=classes, events=events)
+    run_sample(scenario, hooks=classes, events=events)
     others = [event for event in events if getattr(event, "mark", "") != "hook:Changed"]
     assert len(events) - len(others) == len(classes)
     return others
@@ -368,7 +369,6 @@ STEPS = [(part, name) for part in PARTS for name in steps_of(part)]
 
 
 # A skipped step can keep every request from reaching a fault. With the usual steps, all fire.
-@pytest.mark.filterwarnings("ignore:your fault never fired")
 @pytest.mark.parametrize(("part", "name"), quick(STEPS, *STEPS[::4]))
 def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
     bundled = "sglang-31473" if name == "give_way" else None
@@ -380,7 +380,7 @@ def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
         name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row")
         or (part, name) == DECODE_PREEMPTS
     )
-    assert sim.run(scenario, hooks=[changed(part, name, "repeat")]).outcome.requests
+    assert run_sample(scenario, hooks=[changed(part, name, "repeat")]).outcome.requests
     if returns:
         return  # Its caller needs the result, so the step cannot be skipped or delayed.
     for how in ("skip", "delay"):

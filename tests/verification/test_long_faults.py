@@ -3,6 +3,7 @@
 from functools import partial
 
 import pytest
+from support.generated_runs import run_drawn
 from tools import wide_swarm
 from tools.generated import check, wide_runs
 
@@ -119,11 +120,9 @@ def test_pages_wait_for_their_fence_only_while_an_older_request_needs_the_genera
     assert 61 < play().outcome.violations["R1"].t < 85
 
 
-# The swarm lists its drawn faults as the scenario's own, and some of those miss.
-@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.parametrize("seed", [500308, 500978])
 def test_pages_that_a_replaced_prefill_could_write_wait_for_their_fence_too(seed):
-    result = sim.run(wide_swarm.mixed(seed))
+    result = run_drawn(wide_swarm.mixed(seed))
     assert broken(result) == set()
     assert result.coverage["R1"].relaxed["fence_waits"]
 
@@ -156,7 +155,6 @@ def test_the_wide_seeds_have_every_transport_tp_8_and_long_prompts():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 def test_wide_seeds_break_nothing(tmp_path):
     assert [line for each in wide_runs(10, 40, 0) for line in check(tmp_path, each).report] == []
 

@@ -121,7 +121,7 @@ SETTINGS = {
         [{"kind": "partition", "target": "P0", "peer": "D1", "at_s": 14}]
     ),
     "another engine keeps pausing": cluster(
-        [{"kind": "pause", "target": "D1", "at_s": at_s, "for_s": 4} for at_s in range(14, 60, 5)]
+        [{"kind": "pause", "target": "D1", "at_s": at_s, "for_s": 4} for at_s in range(14, 56, 5)]
     ),
 }
 WITHOUT_FAULTS = ("quiet", "full pool")
@@ -131,6 +131,8 @@ ISOLATION_PLANTS = {"isolation": ("L10", [WriteFails]), "a write waits": ("L10",
 
 
 def seeds_that_miss(invariant, hooks, setting, adapter, seeds):
+    if adapter == "vllm":  # Its router has no second leg to cancel.
+        hooks = [each for each in hooks if each is not LegIsNotCancelled]
     runs = [
         sim.run(SETTINGS[setting], adapter=adapter, hooks=hooks, seed=seed).outcome
         for seed in seeds
@@ -152,8 +154,6 @@ SEEDS = [
 ]
 
 
-# That class only keeps a router that cancels legs from hiding the planted bug.
-@pytest.mark.filterwarnings("ignore:your hook LegIsNotCancelled.cancel was never called")
 @pytest.mark.parametrize("seeds", SEEDS)
 @pytest.mark.parametrize("adapter", ADAPTERS)
 @pytest.mark.parametrize("setting", SETTINGS)

@@ -1,16 +1,12 @@
 """The simulated router follows a decode leg to the replica that has taken it over."""
 
 import pytest
+from support.generated_runs import run_drawn
 from tools.generated import swarm_with_failovers
-
-from kvpoll import sim
-
-# A swarm also draws faults that these tests do not need.
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 
 
 def violations(seed, fault):
-    result = sim.run(swarm_with_failovers(seed), adapter="sglang")
+    result = run_drawn(swarm_with_failovers(seed), adapter="sglang")
     assert result.outcome.marks["failed_over"]
     assert result.outcome.marks[f"fault:{fault}"]
     return [each.text for each in result.violations]

@@ -3,6 +3,7 @@
 import pytest
 
 from kvpoll import sim
+from kvpoll.testing import PartialDefectWarning
 
 
 def scenario(fault, times, output_tokens=2, **topology):
@@ -22,7 +23,10 @@ def scenario(fault, times, output_tokens=2, **topology):
     ids=lambda fault: fault["kind"],
 )
 def test_no_router_waits_for_a_leg_that_it_never_sent(fault):
-    result = sim.run(scenario(fault, [6]), adapter="vllm", defects=["router-waits-for-both-legs"])
+    with pytest.warns(PartialDefectWarning, match="can hide"):
+        result = sim.run(
+            scenario(fault, [6]), adapter="vllm", defects=["router-waits-for-both-legs"]
+        )
     assert result.violations == ()
     assert sum(result.outcome.causes.values()) == 1
 

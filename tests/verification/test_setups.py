@@ -2,14 +2,12 @@
 
 import pytest
 from support import fault_cases
+from support.generated_runs import run_sample
 from support.markers import quick
 
 from kvpoll import sim
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
-
-# Many of these faults meet nothing on some targets. Other tests check that each one can fire.
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 
 PREFILL = {"count": 2, "tp": 2, "pp": 2, "dp": 2}
 DECODE = {"tp": 2, "pp": 2, "dp": 2}
@@ -37,6 +35,9 @@ def aimed_at(target, kind, **parameters):
     scenario["workload"]["requests"] = [
         request_at(3 + number / 10, room=100 * (number + 1) + number // 2) for number in range(8)
     ]
+    if kind == "room_reuse":  # It leaves a room alone that the scenario has chosen.
+        for request in scenario["workload"]["requests"]:
+            del request["room"]
     (fault,) = scenario["fault"]
     fault |= {"target": target, **parameters}
     if "peer" in fault and target.startswith("D"):
@@ -48,18 +49,16 @@ def aimed_at(target, kind, **parameters):
     "kind", quick(fault_cases.kinds_of("run"), "pp_abort", "false_suspicion", "stale_resume")
 )
 def test_the_reference_holds_on_every_target_that_a_fault_accepts(kind):
-    broken_by_target = {}
+    results = {}
     for target in TARGETS:
         if kind in WITHOUT_GROUPS and "/pp" in target:
             continue
         try:
-            result = sim.run(aimed_at(target, kind))
+            results[target] = run_sample(aimed_at(target, kind))
         except BadInput as error:
             assert "as its target" in str(error)
-        else:
-            broken_by_target[target] = list(result.outcome.violations)
-    assert broken_by_target
-    assert broken_by_target == {target: [] for target in broken_by_target}
+    assert any(result.faults_fired[0] for result in results.values())
+    assert {target: each.violations for target, each in results.items() if each.violations} == {}
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """Both adapters' settings in the simulator: the original races, lost messages, leaks and load."""
 
 import pytest
+from support.generated_runs import run_drawn
 from support.history_scenarios import scenario_of
 from tools.generated import check, history_runs, runs, summary, swarm_with_failovers
 
@@ -31,9 +32,6 @@ def losing(target, message, **topology):
     return {"topology": topology, "workload": requests(), "fault": [fault], "timing": {"probes": 0}}
 
 
-GENERATED = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
-"""A generated scenario lists drawn faults as its own, and some of those miss or are cut short."""
-
 LOST = [("D0", "Metadata"), ("P0", "WriteRequest"), ("D0", "WriteGrant"), ("P0", "Status")]
 
 
@@ -63,7 +61,6 @@ def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
         "a late write joins two requests with one room",
     ],
 )
-@GENERATED
 def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
     assert check(tmp_path, ("swarm", seed, adapter)).report == []
 
@@ -261,15 +258,13 @@ def test_a_request_may_succeed_although_a_dummy_rank_fails():
     assert result.coverage["S9"].relaxed["dummy_rank"] == 1
 
 
-@GENERATED
 def test_a_request_may_succeed_by_a_write_that_prefill_has_given_up_on():
     """Prefill's report of the failure is lost, and the write then lands with its notification."""
-    result = sim.run(swarm_with_failovers(871054), adapter="vllm")
+    result = run_drawn(swarm_with_failovers(871054), adapter="vllm")
     assert not result.violations
     assert result.coverage["S9"].relaxed["write_landed"] == 1
 
 
-@GENERATED
 def test_a_restarted_decode_does_not_take_the_goodbye_for_its_predecessor(monkeypatch):
     """A draining prefill has finished with the old instance, and still writes to the new one."""
 
@@ -281,35 +276,30 @@ def test_a_restarted_decode_does_not_take_the_goodbye_for_its_predecessor(monkey
         receive(rank, message)
 
     scenario = swarm_with_failovers(880206)
-    assert not sim.run(scenario, adapter="vllm").violations
+    assert not run_drawn(scenario, adapter="vllm").violations
     monkeypatch.setattr(Rank, "receive", take_any)
-    assert "S1" in sim.run(scenario, adapter="vllm").outcome.violations
+    assert "S1" in run_drawn(scenario, adapter="vllm").outcome.violations
 
 
 @pytest.mark.parametrize("seed", [880323, 881577])
-@GENERATED
 def test_prefill_may_time_out_while_a_faulty_server_holds_up_one_decode_rank(seed):
-    result = sim.run(swarm_with_failovers(seed), adapter="vllm")
+    result = run_drawn(swarm_with_failovers(seed), adapter="vllm")
     assert not result.violations
     assert result.coverage["L7"].exempted["paused_or_cut_off"]
 
 
-@pytest.mark.filterwarnings("ignore:.*must be less than tombstone_timeout_s")
-@GENERATED
 def test_a_repeated_abort_does_not_bring_back_a_room_that_has_succeeded():
     """One prefill rank succeeds, and the other is cut off for longer than a tombstone lasts."""
     scenario = swarm_with_failovers(871059)
-    options = {"adapter": "sglang", "values": {"tombstone_timeout_s": 150}}
-    assert not sim.run(scenario, **options).violations
+    assert not run_drawn(scenario, adapter="sglang", changes=["tombstone_timeout_s=150"]).violations
 
 
-@GENERATED
 def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkeypatch):
     """One rank of the draining decode is paused for longer than prefill's tombstone lasts."""
     scenario = swarm_with_failovers(880641)
-    assert not sim.run(scenario, adapter="sglang").violations
+    assert not run_drawn(scenario, adapter="sglang").violations
     monkeypatch.delattr(Sender, "may_get_late_messages")
-    assert set(sim.run(scenario, adapter="sglang").outcome.violations) == {"S4"}
+    assert set(run_drawn(scenario, adapter="sglang").outcome.violations) == {"S4"}
 
 
 @pytest.mark.parametrize(
@@ -319,15 +309,13 @@ def test_a_late_rejection_does_not_bring_back_a_room_that_has_failed_over(monkey
         pytest.param(910820, id="a slow server lists a rank after it has unregistered"),
     ],
 )
-@GENERATED
 def test_a_stale_listing_raises_no_alarm(seed):
-    assert not sim.run(swarm_with_failovers(seed), adapter="vllm").violations
+    assert not run_drawn(swarm_with_failovers(seed), adapter="vllm").violations
 
 
-@GENERATED
 def test_the_summary_counts_the_runs_that_are_waived(tmp_path):
     histories = history_runs(12, 0)
-    results = [sim.run(scenario_of(*case)) for _, case, _ in histories]
+    results = [run_drawn(scenario_of(*case)) for _, case, _ in histories]
     broken = len([result for result in results if result.violations])
     printed = summary([check(tmp_path, run) for run in histories])
     assert broken > 0

@@ -11,6 +11,7 @@ from kvpoll.engines.tombstones import with_tombstone
 from kvpoll.engines.vllm import timeouts
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
+from kvpoll.testing import UncheckedWarning
 
 ADVICE = "must be less than tombstone_timeout_s"
 
@@ -26,20 +27,19 @@ def invariants_broken_without_status(**options):
             "requests": [{"at_s": 1, "input_tokens": 4000, "output_tokens": 4}],
         },
         "fault": [
-            loss | {"target": "P0", "message": "Status", "at_s": 0.5, "for_s": 400},
+            loss | {"target": "P0", "message": "Status", "at_s": 0.5, "for_s": 399.5},
             loss | {"target": "D0", "message": "Abort", "at_s": 300, "for_s": 15},
         ],
     }
-    result = sim.run(scenario, adapter="sglang", **options)
+    with pytest.warns(UncheckedWarning, match="less often than its count"):
+        result = sim.run(scenario, adapter="sglang", **options)
     return {violation.invariant for violation in result.violations}
 
 
-@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 def test_with_sglangs_timeouts_a_late_abort_re_creates_no_room():
     assert "S4" not in invariants_broken_without_status()
 
 
-@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.parametrize("tombstone_s", [150, 310])
 def test_a_shorter_tombstone_lets_a_room_be_re_created_and_gets_a_warning(tombstone_s):
     with pytest.warns(UserWarning, match=ADVICE):

@@ -20,7 +20,7 @@ from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.symptoms import symptom
-from kvpoll.spec.file_access import create_text, reading, require_no_input
+from kvpoll.spec.file_access import create_text, reading, require_no_input, unpacked_name
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 
@@ -77,8 +77,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 def _check_output(out: str | None) -> None:
     """Raise BadInput now if the result could not be written after the work."""
     path = Path(out or "shrunk.toml")
-    if path.suffix.lower() != ".toml":
-        raise BadInput(f"--out {path}: must end in .toml")
+    if unpacked_name(path).suffix.lower() != ".toml":
+        raise BadInput(f"--out {path}: must end in .toml or .toml.gz")
     if out:
         require_no_input(path)
     if not path.exists():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
+import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,7 @@ from kvpoll.reports.viewer import Shown, html
 from kvpoll.sim.campaigns.causes import source_of
 from kvpoll.sim.campaigns.plan import SWARM
 from kvpoll.spec.extras import how_to_install
-from kvpoll.spec.file_access import create_text, encoded_for, require_no_input
+from kvpoll.spec.file_access import create_text, encoded_for, require_no_input, unpacked_name
 from kvpoll.spec.source import BadInput, nearest
 
 FIGURES: Final = (".png", ".svg", ".pdf")
@@ -97,7 +98,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.out or not arguments.perfetto:
         out = Path(arguments.out or f"{subject.name}.html")
         with screen.status(f"writing {out}"):
-            if out.suffix in FIGURES:
+            if unpacked_name(out).suffix in FIGURES:
                 _draw(subject, out, request, by_order)
             else:
                 page = html(
@@ -125,9 +126,12 @@ def _check_targets(arguments: argparse.Namespace, inputs: list[str]) -> None:
 
     Raises BadInput.
     """
-    suffix = Path(arguments.out).suffix if arguments.out else ".html"
+    suffix = unpacked_name(Path(arguments.out)).suffix if arguments.out else ".html"
     if suffix not in (".html", ".htm", *FIGURES):
-        raise BadInput(f"--out {arguments.out}: the name must end in .html, .png, .svg or .pdf")
+        raise BadInput(
+            f"--out {arguments.out}: the name must end in .html, .png, .svg or .pdf, "
+            "with or without .gz"
+        )
     for package, is_needed in (("matplotlib", suffix in FIGURES), ("perfetto", arguments.perfetto)):
         if is_needed and find_spec(package) is None:
             raise BadInput(
@@ -167,7 +171,10 @@ def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> N
         subtitle = " ".join([f"Shows {request}." if pair else "", *_cause(shown), *shown.notices])
         panels.append(Panel(shown.name, subtitle, list(shown.timeline.events), pair))
     create_text(out).close()
-    draw(panels, out, subject.title, by_order=by_order)
+    with tempfile.TemporaryDirectory() as folder:
+        figure = Path(folder, unpacked_name(out).name)
+        draw(panels, figure, subject.title, by_order=by_order)
+        out.write_bytes(encoded_for(out, figure.read_bytes()))
 
 
 def _cause(shown: Shown) -> list[str]:

@@ -26,9 +26,11 @@ from kvpoll.sim.campaigns.plan import (
     prepare_with_listed_hooks,
     recorded_profile,
 )
+from kvpoll.sim.inputs.scenario import is_toml
 from kvpoll.sim.outcomes.results import by_first_violation, by_importance, unlisted_messages
 from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.simulator.ordered import Missing
+from kvpoll.spec.file_access import unpacked_name
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Surveyed
@@ -81,6 +83,8 @@ def trace_files(inputs: list[str]) -> list[str]:
 
 def _is_recorded(name: str) -> bool:
     path = Path(name)
+    if is_toml(unpacked_name(path).name):
+        return False
     if name == "-" or path.suffix in TRACE_SUFFIXES or path.is_dir():
         return True
     with contextlib.suppress(OSError), path.open("rb") as file:
@@ -135,7 +139,7 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
             if outcome.interrupted:
                 raise KeyboardInterrupt
             conclusion = conclude_run(prepared, outcome)
-            screen.warn(*conclusion.missing, *conclusion.doubts)
+            screen.warn(*conclusion.untested)
             screen.warn(*unlisted_messages(outcome, prepared.expectation))
     shown = _shown(prepared.profile.name, excerpt, notices, prepared.protocol, prepared.profile)
     if outcome is None:

@@ -59,7 +59,8 @@ class Finding(NamedTuple):
 class StepChecker:
     """Checks the steps of all nodes of one trace.
 
-    Its memory is bounded by the number of concurrent rooms.
+    Its memory is bounded by the number of concurrent rooms. ``fired`` has, for each role, the rows
+    of defects that the steps have taken.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class StepChecker:
         self.explained = 0
         self.older = 0
         self._machines = {role: machine(role, profile) for role in ("sender", "receiver")}
+        self.fired = {role: each.fired for role, each in self._machines.items()}
         # By node and room number. A room is None while it is not checked.
         self._rooms: dict[str, dict[int, Room | None]] = {}
         self._epochs: dict[str, int] = {}

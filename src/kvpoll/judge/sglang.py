@@ -24,6 +24,7 @@ message belongs to the attempt of the decode rank that sent it, as far as the tr
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, cast
@@ -84,12 +85,16 @@ class SglangChecker:
       published its pages.
     * missing: the number of events that are missing, going by the gaps in ``seq``.
     * assumed: the kinds of evidence that the trace lacks entirely, and that were assumed.
+    * fired: for each role, the rows of defects that the accepted steps have taken.
     """
 
     def __init__(self, protocol: Protocol, profile: Profile, emit: Callable[[Any], None]) -> None:
         self.protocol = protocol
         self.profile = profile
         self._machines = {role: RoomMachine(role, profile) for role in ("sender", "receiver")}
+        # The search for a way takes rows that it then gives up, so these repeat the accepted steps.
+        self._accepted = {role: RoomMachine(role, profile) for role in self._machines}
+        self.fired = {role: machine.fired for role, machine in self._accepted.items()}
         self._other_machines: dict[tuple[str, str], RoomMachine] = {}
         self.steps = 0
         self.missing = 0
@@ -442,6 +447,8 @@ class SglangChecker:
     def _apply(self, node: Node, entry: Entry, steps: tuple[Step, ...]) -> None:
         """Apply the steps to the entry, and emit each to the invariants."""
         for step in steps:
+            with contextlib.suppress(IllegalFact):  # The step may be another profile's.
+                self._accepted[node.role].step_room(step.before, step.fact)
             entry.room = step.after
             number = step.after.incarnation.room
             names = tuple(action.kind for action in step.actions)

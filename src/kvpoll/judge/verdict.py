@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -14,7 +14,9 @@ from kvpoll.judge.trace import Trace
 from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Coverage, Watch
 from kvpoll.spec.invariants.coverage import unchecked
+from kvpoll.spec.own_rows import own_rows
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.rows import Row
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Pair, Stream, Violated
 
@@ -66,6 +68,7 @@ class Verdict:
     * interrupted: Ctrl-C ended the validation early.
     * coverage: invariant id -> how many requests it checked and exempted.
     * selected: the invariants that were asked for by name.
+    * idle_rows: a sentence for each row of the user's defects that no checked step took.
 
     It is true only if it ``holds``.
     """
@@ -84,6 +87,7 @@ class Verdict:
     coverage: dict[str, Coverage] = field(default_factory=dict)
     names: dict[Pair, str] = field(default_factory=dict)
     selected: tuple[str, ...] = ()
+    idle_rows: list[str] = field(default_factory=list)
 
     @property
     def conclusion(self) -> Conclusion:
@@ -92,7 +96,7 @@ class Verdict:
             return Conclusion(is_broken=True)
         if self.interrupted:
             return Conclusion(undecided=["the validation was interrupted; let it end"])
-        return Conclusion(idle=list(self._idle()))
+        return Conclusion(idle=[*self._idle(), *self.idle_rows])
 
     def _idle(self) -> Iterator[str]:
         """Say if the trace has no request, or name each selected invariant that checked nothing."""
@@ -192,6 +196,7 @@ def judge(
     verdict.counts = dict.fromkeys(verdict.broken, 1) | watch.counts
     verdict.coverage = watch.coverage
     verdict.names = watch.names
+    verdict.idle_rows = list(_idle_rows(profile, reader.checker.fired))
     verdict.notes += [*reader.notes(), *_header_notes(trace, profile)]
     return verdict
 
@@ -202,6 +207,23 @@ def _count_unexplained(verdict: Verdict, finding: Finding, trace: Trace | Traces
         verdict.first = finding
         verdict.line = trace.line
         verdict.trace = trace.name
+
+
+def _idle_rows(profile: Profile, fired: Mapping[str, Collection[Row]]) -> Iterator[str]:
+    """Describe the user's rows that were not taken. ``fired`` has the tables that are replayed."""
+    for table in profile.roles:
+        rows = [row for row in own_rows(profile, table) if row not in fired.get(table, ())]
+        for place in dict.fromkeys(row.place for row in rows):
+            if table in fired:
+                yield (
+                    f"your row at {place} never fired in this trace; record a run that reaches it, "
+                    "with all of its steps"
+                )
+            else:
+                yield (
+                    f"your row at {place} was not checked: a trace has no steps of [{table}]; "
+                    "check it with `kvpoll run`"
+                )
 
 
 def _header_notes(trace: Trace | Traces, profile: Profile) -> Iterator[str]:

@@ -10,7 +10,7 @@ Names are imported on first use, because each needs other optional packages.
 
 To read the source, take each group in this order:
 
-* Scenarios as tests: ``assertions``, ``plugin``, ``strategies``.
+* Scenarios as tests: ``assertions``, ``seed_loops``, ``plugin``, ``strategies``.
 * A transport: ``conformance`` (the checks), ``party`` (the writer or the owner in a check),
   ``serving`` (an endpoint on the transport).
 * A backend: ``backend`` (the checks), ``backend_cluster`` (its processes), ``sglang_rank`` (one of

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import hashlib
-import sys
 import warnings
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvpoll import sim
 from kvpoll.sim.outcomes.doubts import UncheckedWarning
-from kvpoll.sim.outcomes.examples import Samples, is_hypothesis_searching, reason_to_reject
 from kvpoll.sim.outcomes.findings import SAVED
+from kvpoll.sim.outcomes.samples import Samples, among_examples, is_example, is_hypothesis_searching
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.conclusion import Status
+from kvpoll.testing.seed_loops import among_seeds
 
 SHRINK_S: Final = 30.0
 STEPS_SHOWN: Final = 40
@@ -39,10 +39,12 @@ def assert_holds(
 
     Raises AssertionError if there is no verdict: the search is incomplete, there was no request, or
     a fault, row, hook or invariant of yours never took effect. Given several runs, such as those of
-    many seeds, it is enough that this took effect in one. So it is in a Hypothesis test.
+    many seeds, it is enough that this took effect in one. So it is for the examples of a Hypothesis
+    test, and for the runs of one scenario to which a pytest test gives a ``seed``. There, the error
+    comes at the end of the test.
 
-    Anything else that is ``untested`` gives an ``UncheckedWarning``, or an AssertionError with
-    ``require_checked``.
+    With ``require_checked``, anything else that is ``untested`` is an AssertionError too. Without,
+    it is an ``UncheckedWarning``, except for a drawn fault that missed.
     """
     __tracebackhide__ = True
     results = [result] if isinstance(result, sim.RunResult | sim.ExploreResult) else result
@@ -50,18 +52,21 @@ def assert_holds(
     last = None
     for last in results:
         _require_no_violation(last, shrink_s)
-        samples.add(last.conclusion, last.faults_fired if isinstance(last, sim.RunResult) else ())
-    # A single result may be an example of Hypothesis, whose faults are counted with the others'.
-    conclusion = last.conclusion if last is not None and last is result else samples.conclusion
+        faults_fired = last.faults_fired if isinstance(last, sim.RunResult) else ()
+        samples.add(last.prepared, last.conclusion, faults_fired)
+        among_examples(last.prepared, last.conclusion, faults_fired)
+    conclusion = samples.conclusion
+    if is_example():
+        conclusion = conclusion.as_one_of_several()
+    elif isinstance(result, sim.RunResult) and result.has_chosen_seed:
+        conclusion = among_seeds(result)
     if conclusion.status(require_checked=require_checked) is not Status.HOLDS:
-        reasons = [*conclusion.missing, *(conclusion.doubts if require_checked else ())]
+        reasons = conclusion.untested if require_checked else conclusion.missing
         repeat = [] if last is None else ["to repeat it:", f"  {last.repeat}"]
         raise AssertionError("\n".join([*(f"no verdict: {text}" for text in reasons), *repeat]))
-    if not is_hypothesis_searching():
+    if not is_example():
         for text in conclusion.doubts:
             warnings.warn(text, UncheckedWarning, stacklevel=2)
-    elif reasons := list(reason_to_reject()):
-        _reject_example(reasons)
 
 
 def _require_no_violation(result: sim.RunResult | sim.ExploreResult, shrink_s: float) -> None:
@@ -74,15 +79,6 @@ def _require_no_violation(result: sim.RunResult | sim.ExploreResult, shrink_s: f
     if is_hypothesis_searching():
         raise InvariantViolated(str(result.violations[0]))
     raise InvariantViolated(explain(result, shrink_s=shrink_s))
-
-
-def _reject_example(reasons: Sequence[str]) -> None:
-    """Have Hypothesis try another example. pytest shows the output only if the test fails."""
-    import hypothesis
-
-    for text in reasons:
-        print(f"kvpoll rejects this example, because so far {text}", file=sys.stderr)
-    hypothesis.reject()
 
 
 def explain(

@@ -3,16 +3,21 @@
 The tools that need an engine have their cells in ``engines/sglang/deployments/test_faults.py``.
 """
 
+import warnings
+
 import pytest
 from support.fault_cases import PROFILES, SIGNS, kinds_of, scenario_with, topology_for
 from support.markers import in_ci, quick
 from support.real_runs import run_real
 
 from kvpoll import sim
+from kvpoll.sim.explorer.explore import Limits
+from kvpoll.sim.explorer.explore import explore as search
 from kvpoll.sim.inputs.faults import kinds, table
+from kvpoll.sim.inputs.scenario_text import read
+from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+from kvpoll.testing import UncheckedWarning
 
 
 def simulate(scenario):
@@ -31,7 +36,9 @@ def explore(name):
         "timing": {"probes": 0},
         "faults": {name: 1},
     }
-    return sim.explore(scenario, states=2000)
+    # The start of a search is enough to see the fault fire, and needs no verdict.
+    parsed = read(scenario, load())
+    return search(parsed, load(), load().profile(parsed.profile), Limits(2000))
 
 
 @pytest.mark.parametrize("name", kinds_of("run"))
@@ -61,9 +68,9 @@ def test_a_fault_has_the_same_sign_and_verdict_on_real_processes(name):
 @pytest.mark.parametrize("name", quick(kinds_of("explore"), "bootstrap_crash", "pp_abort"))
 def test_a_fault_fires_in_the_explorer(name):
     result = explore(name)
-    assert result.unfired == []
+    assert not result.unfired
     if name not in PROFILES:
-        assert not result.violations
+        assert not result.broken
 
 
 @pytest.mark.parametrize("name", sorted(set(kinds_of("run")) - set(kinds_of("real"))))
@@ -86,7 +93,8 @@ NEED_TRAFFIC = [name for name in kinds_of("run") if table()[name].effect not in 
 def test_a_fault_that_meets_nothing_has_not_fired(name):
     scenario = scenario_with(name)
     scenario["fault"][0] |= {"at_s": 1, "for_s": 0.01}
-    outcome, _ = simulate(scenario)
+    with pytest.warns(UncheckedWarning, match=f"never fired: {name}"):
+        outcome, _ = simulate(scenario)
     assert outcome.unfired == [f"{name}-0"]
     assert f"fault:{name}" not in outcome.marks
 
@@ -98,7 +106,9 @@ def test_an_abort_has_fired_exactly_if_it_fails_a_request(name, adapter):
         scenario = scenario_with(name)
         scenario["topology"]["adapter"] = adapter
         scenario["fault"][0]["after_s"] = after_s
-        outcome, _ = simulate(scenario)
+        with warnings.catch_warnings(record=True, action="always") as warned:
+            outcome, _ = simulate(scenario)
         has_fired = outcome.unfired == []
+        assert len(warned) == len(outcome.unfired)
         has_failed_a_request = bool(outcome.causes)
         assert has_fired == has_failed_a_request, after_s

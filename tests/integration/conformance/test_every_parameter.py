@@ -7,6 +7,7 @@ import math
 
 import pytest
 from support.fault_cases import event, failure, kinds_of, scenario_with
+from support.generated_runs import run_sample
 from support.markers import in_ci, quick
 from support.real_runs import run_real
 
@@ -17,8 +18,7 @@ from kvpoll.sim.inputs.order_text import text_of
 from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
-
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+from kvpoll.testing import UncheckedWarning
 
 VALUES = {
     "at_s": (2, 5),
@@ -110,11 +110,14 @@ def pair_of(kind, parameter):
 
 
 def simulated(scenario):
-    """Return the trace of a run, without the events of the injector and of the invariants."""
+    """Return the trace of a run, without the events of the injector and of the invariants.
+
+    Also returns whether its first fault has fired.
+    """
     events = []
-    sim.run(scenario, events=events)
+    result = run_sample(scenario, events=events)
     left_out = (trace.FaultBegan, trace.FaultEnded, trace.Marked, trace.Violated)
-    return [each for each in events if not isinstance(each, left_out)]
+    return [each for each in events if not isinstance(each, left_out)], result.faults_fired[0]
 
 
 def explored(scenario, requests=1):
@@ -149,11 +152,10 @@ def keys_of(tool):
 )
 def test_a_key_changes_the_trace_exactly_if_the_simulator_applies_it(key):
     kind, parameter = key.split(".")
-    one, other = map(simulated, pair_of(kind, parameter))
-    if table()[kind].use(parameter, "run") == "applies":
-        assert one != other
-    else:
-        assert one == other
+    is_applied = table()[kind].use(parameter, "run") == "applies"
+    (one, one_fired), (other, other_fired) = map(simulated, pair_of(kind, parameter))
+    assert one_fired or other_fired
+    assert (one != other) == is_applied
 
 
 @pytest.mark.parametrize(
@@ -217,6 +219,6 @@ def test_real_processes_show_the_sign_of_the_given_value(key):
 def test_an_ignored_parameter_gets_a_warning():
     default, changed = pair_of("rank_crash", "amnesia")
     assert sim.run(default).untested == []
-    assert sim.run(changed).untested == [
-        "`kvpoll run` ignores `amnesia` of rank_crash; leave that out"
-    ]
+    with pytest.warns(UncheckedWarning):
+        [message] = sim.run(changed).untested
+    assert message == "`kvpoll run` ignores `amnesia` of rank_crash; leave that out"

@@ -100,6 +100,22 @@ def test_a_gzipped_trace_is_read_by_every_command():
     assert gzip.decompress(Path("run.pftrace.gz").read_bytes())
 
 
+def test_a_shrunk_scenario_and_its_page_and_figure_are_gzipped():
+    profile = "--profile before-sglang-24772"
+    assert kvpoll(f"shrink sglang-24772 {profile} --budget 0.1 --out small.toml.gz") == 0
+    assert kvpoll("reproduce small.toml.gz") == 0
+    assert kvpoll(f"run small.toml.gz {profile} --record trace.jsonl") == 1
+    assert kvpoll("replay trace.jsonl") == 0
+    for name in ("page.html.gz", "figure.svg.gz"):
+        assert kvpoll(f"view small.toml.gz --out {name}") == 0
+    for name, part in {
+        "small.toml": b"[[expect]]",
+        "page.html": b"<html",
+        "figure.svg": b"<svg",
+    }.items():
+        assert part in gzip.decompress(Path(f"{name}.gz").read_bytes())
+
+
 def test_a_truncated_gzipped_trace_is_bad_input(capsys):
     kvpoll("run ./mine.toml --record trace.gz")
     Path("trace.gz").write_bytes(Path("trace.gz").read_bytes()[:-100])

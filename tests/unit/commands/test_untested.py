@@ -5,6 +5,7 @@ import warnings
 from pathlib import Path
 
 import pytest
+from support.expected_warnings import warns_if
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -98,7 +99,6 @@ def test_the_library_names_a_fault_that_never_fired():
         assert_holds(result)
 
 
-@pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
 @pytest.mark.parametrize(
     ("fields", "fires"),
     [
@@ -114,7 +114,8 @@ def test_a_name_in_a_trigger_includes_its_ranks(fields, fires):
         "workload": {"kind": "requests", "requests": [REQUEST | {"room": 7}]},
         "fault": [CRASH | {"trigger": {"event": "WritePosted", **fields}}],
     }
-    assert (sim.run(scenario).unfired == []) == fires
+    with warns_if(not fires, "never fired"):
+        assert (sim.run(scenario).unfired == []) == fires
 
 
 def test_every_event_is_listed_with_its_fields(kvpoll):

@@ -5,14 +5,12 @@ They are functions, so that ``test_assumptions.py`` can run them under a breach.
 
 import functools
 import random
-import warnings
 
 from unit.proof.recordings import checked_registry_step, recorded, replay
 
 from kvpoll import sim
 from kvpoll.proof.claims.group import VERDICTS
 from kvpoll.proof.claims.registry import RegistryClaim
-from kvpoll.sim.outcomes.doubts import UncheckedWarning
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine import agreement
 from kvpoll.statemachine.scheduling.verdicts import Verdicts
@@ -22,8 +20,7 @@ REFERENCE = load().profile("reference")
 
 def check_run(scenario, **options):
     """Replay a simulation under the claims, and return the states that it has reached."""
-    with recorded() as recordings, warnings.catch_warnings():
-        warnings.simplefilter("ignore", UncheckedWarning)
+    with recorded() as recordings:
         sim.run(scenario, **options)
     return replay(recordings)
 

@@ -2,12 +2,12 @@
 
 import json
 import shlex
+import warnings
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from hypothesis.errors import Unsatisfiable
 from support import processes
 
 from kvpoll import sim
@@ -20,10 +20,7 @@ from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.inputs.own_invariants import load_invariants
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.spec.conclusion import Conclusion, of_all, of_samples
-from kvpoll.testing import assert_holds, strategies
-
-# Most of these checks are meant to have no verdict, which the library also warns of.
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+from kvpoll.testing import UncheckedWarning, assert_holds, strategies
 
 REQUEST = {"at_s": 1, "input_tokens": 512, "output_tokens": 2}
 HEALTHY = {
@@ -138,11 +135,13 @@ def test_a_command_with_a_verdict_keeps_it(command, status):
 
 def test_a_result_without_a_verdict_is_false():
     [idle] = load_invariants("checks.py:idle")
-    for result in (
-        sim.run(LATE),
-        sim.run(HEALTHY, invariants=[idle]),
-        sim.explore("one-room-small", profile="before-sglang-24772", states=3),
-    ):
+    with pytest.warns(UncheckedWarning):
+        results = [
+            sim.run(LATE),
+            sim.run(HEALTHY, invariants=[idle]),
+            sim.explore("one-room-small", profile="before-sglang-24772", states=3),
+        ]
+    for result in results:
         assert (bool(result), result.holds, result.violations) == (False, False, ())
         with pytest.raises(AssertionError, match="no verdict"):
             assert_holds(result)
@@ -151,7 +150,8 @@ def test_a_result_without_a_verdict_is_false():
 
 
 def test_several_results_need_an_effect_in_only_one():
-    results = [sim.run(SOMETIMES, seed=seed) for seed in SEEDS]
+    with pytest.warns(UncheckedWarning):
+        results = [sim.run(SOMETIMES, seed=seed) for seed in SEEDS]
     assert any(results) and not all(results)
     assert_holds(results)
     for without_effect in ([result for result in results if not result], []):
@@ -159,19 +159,96 @@ def test_several_results_need_an_effect_in_only_one():
             assert_holds(without_effect)
 
 
+SEED_LOOPS = """
+from kvpoll import sim
+from kvpoll.testing import assert_holds
+
+def check(*names):
+    for seed in range(8):
+        for name in names:
+            assert_holds(sim.run(f"{name}.toml", seed=seed))
+
+def test_sometimes():
+    check("sometimes", "healthy")
+
+def test_never():
+    check("sometimes", "late")
+"""
+
+
+def test_a_loop_over_seeds_needs_an_effect_in_only_one():
+    Path("test_loops.py").write_text(SEED_LOOPS)
+    done = processes.run(processes.python("-m", "pytest", "-rE"), status=1, forked=True)
+    [error] = [line for line in done.stdout.splitlines() if line.startswith(("ERROR", "FAILED"))]
+    assert "test_never" in error
+    assert "no verdict: your fault never fired: rank_crash" in done.stdout
+
+
+def test_a_drawn_fault_that_misses_is_a_warning_only_on_request():
+    with warnings.catch_warnings(action="error"):
+        result = sim.run(seed=7, minutes=0.5)
+        assert_holds(result)
+    with pytest.raises(AssertionError, match="drawn faults that never fired"):
+        assert_holds(result, require_checked=True)
+    strict = warnings.catch_warnings(action="error", category=UncheckedWarning)
+    with strict, pytest.raises(UncheckedWarning, match="drawn faults that never fired"):
+        sim.run(seed=7, minutes=0.5)
+
+
+def for_each_example(strategy, check):
+    settings(max_examples=10, database=None)(given(strategy)(check))()
+
+
+def require_truth(result):
+    assert result
+
+
+@pytest.mark.parametrize("require", [assert_holds, require_truth])
 @pytest.mark.parametrize("seeds", [st.integers(0, 7), st.integers(0, 2**30)], ids=["few", "many"])
-def test_hypothesis_needs_an_effect_in_only_one_example(seeds):
-    def check(scenario):
-        @settings(max_examples=10, database=None)
-        @given(seeds)
-        def test(seed):
-            assert_holds(sim.run(scenario, seed=seed))
+def test_hypothesis_needs_an_effect_in_only_one_example(seeds, require):
+    for_each_example(seeds, lambda seed: require(sim.run(SOMETIMES, seed=seed)))
+    with pytest.raises(AssertionError, match="no verdict: your fault never fired"):
+        for_each_example(seeds, lambda seed: require(sim.run(LATE, seed=seed)))
 
-        test()
 
-    check(SOMETIMES)
-    with pytest.raises((AssertionError, Unsatisfiable), match=r"never fired|Unable to satisfy"):
-        check(LATE)
+@pytest.mark.parametrize("own", ["defects", "hooks", "invariants"])
+def test_an_example_without_a_row_hook_or_invariant_does_not_show_its_effect(own):
+    idle = {"defects": ["dead.toml"], "hooks": ["hooks.py"]}
+    idle["invariants"] = load_invariants("checks.py:idle")
+    choices = st.sampled_from([{}, {own: idle[own]}])
+    with pytest.raises(AssertionError, match=r"no verdict: your (row|hook|invariant)"):
+        for_each_example(choices, lambda options: require_truth(sim.run(HEALTHY, **options)))
+
+
+def test_an_explicit_example_counts():
+    @example(SOMETIMES | {"fault": [SOMETIMES["fault"][0] | {"share": 1}]})
+    @given(st.just(LATE))
+    def test(scenario):
+        assert_holds(sim.run(scenario))
+
+    test()
+
+
+def test_hypothesis_reports_a_failure_of_the_users_and_the_next_test_starts_afresh():
+    def check(seed):
+        assert_holds(sim.run(LATE))
+        assert_holds(sim.run(HEALTHY | {"fault": [SOMETIMES["fault"][0] | {"share": 1}]}))
+        raise KeyError(seed)
+
+    with pytest.raises(KeyError):
+        for_each_example(st.just(0), check)
+    with pytest.raises(AssertionError, match="never fired"):
+        for_each_example(st.just(LATE), lambda scenario: assert_holds(sim.run(scenario)))
+
+
+@pytest.mark.parametrize(("defect", "status"), [("live", 0), ("dead", 4)])
+def test_a_trace_has_a_verdict_only_if_it_takes_the_users_rows(defect, status, capsys):
+    main(shlex.split(f"run ./healthy.toml --defect {defect}.toml --record trace.jsonl"))
+    capsys.readouterr()
+    validate = ["validate", "trace.jsonl", "--defect", f"{defect}.toml"]
+    assert main(validate) == status
+    assert ("row at dead.toml:3 never fired" in capsys.readouterr().err) == bool(status)
+    assert main([*validate, "--news-only"]) == 4
 
 
 def test_the_truth_of_generated_scenarios_needs_a_call_of_the_invariant_in_one():

@@ -10,8 +10,7 @@ from kvpoll.sim.outcomes.unapplied import FEATURE_OF, IGNORED, READ_UNDER_PULL, 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultEnded
-
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+from kvpoll.testing import PartialDefectWarning, UncheckedWarning
 
 REQUEST = {"at_s": 6, "input_tokens": 512, "output_tokens": 2}
 PAUSE = {"kind": "scheduler_pause", "target": "P0", "at_s": 5}
@@ -65,7 +64,8 @@ WITHOUT_VERDICT = {
 
 @pytest.mark.parametrize("warning", LEFT_OUT)
 def test_a_run_names_what_it_leaves_out(warning):
-    result = sim.run(LEFT_OUT[warning])
+    with pytest.warns(UncheckedWarning, match=warning):
+        result = sim.run(LEFT_OUT[warning])
     [message] = result.untested
     assert warning in message
     assert not result.violations
@@ -82,13 +82,19 @@ def test_a_run_names_what_it_leaves_out(warning):
         scenario(fault=[PAUSE | {"for_s": 25}]),
         scenario(fault=[ABORT | {"target": "D0"}]),
         scenario([REQUEST | {"leaves_at_s": 6.001}, REQUEST | {"at_s": 40}]),
-        scenario(profile="vllm-0.32+router-waits-for-both-legs,kv_lease_s=5"),
+        scenario(profile="vllm-0.32+kv_lease_s=5"),
+        scenario(profile="vllm-0.35", topology={"transport": "nixl"}),
         scenario(profile="vllm-0.35", topology={"adapter": "vllm"}),
         scenario(topology={"transport": "nvlink", "ends_reads": False}),
     ],
 )
 def test_a_run_that_applies_everything_has_no_warning(applied):
     assert sim.run(applied).untested == []
+
+
+def test_the_pull_protocol_applies_a_defect_of_the_router():
+    with pytest.warns(PartialDefectWarning):
+        assert sim.run(scenario(profile="vllm-0.32+router-waits-for-both-legs")).untested == []
 
 
 @pytest.mark.parametrize("options", [[], ["--seeds", "2", "--jobs", "1"]])
@@ -109,7 +115,8 @@ def test_a_fault_that_is_cut_short_fails_only_where_that_is_required(options, tm
     ],
 )
 def test_a_search_names_what_it_leaves_out(warning, asked, only):
-    [message] = sim.explore(asked | {"timing": {"probes": 0}}, only=only).untested
+    with pytest.warns(UncheckedWarning):
+        [message] = sim.explore(asked | {"timing": {"probes": 0}}, only=only).untested
     assert warning in message
 
 
@@ -149,12 +156,14 @@ MODES = {
     ("mode", "key"), [(mode, key) for mode in MODES for key in IGNORED[mode][1]]
 )
 def test_a_key_that_is_called_ignored_changes_no_request(mode, key):
-    faults = [{"kind": "write_partial", "target": "P0", "share": 0.3}]
+    faults = [{"kind": "write_partial", "target": "P0", "share": 0.6}]
     plain = scenario([REQUEST] * 6, fault=faults, **MODES[mode])
     side, _, name = key.rpartition(".")
     setting = {name: OTHER_VALUES[name]}
     topology = plain.get("topology", {}) | ({side: setting} if side else setting)
-    assert sim.run(plain | {"topology": topology}).outcome.ttft_s == sim.run(plain).outcome.ttft_s
+    with pytest.warns(UncheckedWarning, match=f"ignores {key}"):
+        changed = sim.run(plain | {"topology": topology})
+    assert changed.outcome.ttft_s == sim.run(plain).outcome.ttft_s
 
 
 def test_the_declared_settings_exist():

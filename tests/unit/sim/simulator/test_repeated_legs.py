@@ -8,8 +8,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.invariants.watch import judge
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
-
-pytestmark = pytest.mark.filterwarnings("ignore::kvpoll.testing.UncheckedWarning")
+from kvpoll.testing import UncheckedWarning
 
 TWO_OF_EACH = {"prefill": {"count": 2}, "decode": {"count": 2}}
 
@@ -89,7 +88,8 @@ def test_only_the_copy_is_cancelled():
 
 
 def test_a_copy_that_is_due_after_the_faults_has_not_fired():
-    result, events = run(repeat(delay_s=20), hostile_s=10)
+    with pytest.warns(UncheckedWarning, match="never fired"):
+        result, events = run(repeat(delay_s=20), hostile_s=10)
     assert result.outcome.unfired == ["leg_repeat-0"]
     assert len(sent(events, "Request")) == 2
 
