@@ -46,6 +46,7 @@ INTENDED: dict[str, list[str]] = {
         "/kvpoll.proof.PropertyResult/members/is_warning is gone",
         "/kvpoll.proof.PropertyResult: parameter is_warning is gone",
         "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
+        "/kvpoll.sim.run: parameter seed no longer defaults to 0",  # None runs seed 0 too.
         *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE + WITHOUT_EFFECT),
         *(f"/{name} is gone" for name in PINNED["python_api"] if name.startswith(OLD_PATHS)),
     ],

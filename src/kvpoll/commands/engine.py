@@ -77,14 +77,16 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
 def conclude(prepared: Prepared, result: Result) -> Conclusion:
     """Conclude a run on real servers."""
     idle = [] if result.answers or result.probes else [NO_REQUEST]
-    doubts = list(result.untested)
+    misses = []
     if prepared.has_own_faults:
         idle += [f"your fault never fired: {name}; {TO_FIRE}" for name in result.unfired]
     elif result.unfired and not result.fired:
         idle.append(NO_DRAWN_FAULT)
     elif result.unfired:
-        doubts.append(f"drawn faults that never fired: {', '.join(result.unfired)}")
-    return Conclusion(is_broken=bool(result.failures), idle=idle, doubts=doubts)
+        misses.append(f"drawn faults that never fired: {', '.join(result.unfired)}")
+    return Conclusion(
+        is_broken=bool(result.failures), idle=idle, doubts=result.untested, misses=misses
+    )
 
 
 @contextlib.contextmanager

@@ -30,6 +30,7 @@ def explore(name):
     count = 2 if table()[name].needs == "two_requests" else 1
     scenario = {
         "format": 3,
+        "title": name,
         "profile": PROFILES.get(name, "reference"),
         "topology": topology_for(name),
         "workload": {"kind": "requests", "requests": [request] * count},
