@@ -42,8 +42,8 @@ TOKEN_UNCHECKED: Final = (
     "kv_tokens and early_token; pass on all that prefill returns"
 )
 MEDIA_UNCHECKED: Final = (
-    "inputs_missing: prefill had another prompt, perhaps with media, which decode can tell only "
-    "with kv_media; pass on all that prefill returns"
+    "inputs_missing: prefill may have had media, which decode can tell only with kv_media; "
+    "pass on all that prefill returns"
 )
 
 
@@ -166,6 +166,10 @@ class Loads:
         if self._is_behind_rust and self._is_later_prompt(request, asked, tokens):
             return
         self._claim_room(request, asked, load)
+        knows_media = request.kv_transfer_params.get("kv_media") is not None
+        if self._takes_media and not knows_media and rid not in self.lacking_media:
+            # Only a load that succeeds shows that prefill had the same prompt.
+            load.refusal = MEDIA_UNCHECKED
         if self._held_back and prompt:
             self._check_last_token(rid, prompt, asked)
 
@@ -184,7 +188,8 @@ class Loads:
         is_early_token = prompt[-1] == asked.early_token
         if not asked.tokens:
             # It may also be the client's own last token. The load succeeds only in that case.
-            self.loads[rid].refusal = TOKEN_UNCHECKED if is_early_token else ""
+            if is_early_token or asked.early_token is None:
+                self.loads[rid].refusal = TOKEN_UNCHECKED
             return
         has_extra_token = len(prompt) == asked.tokens + self._held_back + 1
         if has_extra_token and is_early_token:
@@ -407,8 +412,6 @@ class Loads:
                 self.loads[rid].window_blocks = reported.window_blocks[rid]
             for rid in reported.offers.keys() & self.loads.keys():
                 self.loads[rid].offer = reported.offers[rid]
-            for rid in reported.mismatched & self.loads.keys():
-                self._prompt_mismatched(rid)
         if self.pins.has_work:
             self._change_pins()
         elif not (output.finished_recving or self.discarded or self.pins.withheld):
@@ -428,20 +431,6 @@ class Loads:
         for rid in output.finished_recving & self.loads.keys():
             if self.loads[rid].state is LoadState.LOADING:
                 self._load_ended(rid, has_failed=rid in failed)
-
-    @contained()
-    def _prompt_mismatched(self, rid: str) -> None:
-        """Forbid recomputing a prompt that differs from prefill's, if it may not be the client's.
-
-        With all parameters, decode has already ruled out an appended token and missing media. The
-        proxy has then only mixed up two requests, and recomputing gives the right answer.
-        """
-        given = self._scheduler.request(rid).kv_transfer_params
-        if self._held_back and not given.get("kv_tokens") and given.get("early_token") is None:
-            self.loads[rid].refusal = TOKEN_UNCHECKED
-        knows_media = given.get("kv_media") is not None or rid in self.lacking_media
-        if self._takes_media and not knows_media:
-            self.loads[rid].refusal = MEDIA_UNCHECKED
 
     @contained()
     def _load_ended(self, rid: str, has_failed: bool) -> None:

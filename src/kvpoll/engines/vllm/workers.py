@@ -133,7 +133,6 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     * unpin: pinned blocks that no write can reach any more.
     * duplicates: see ``Scheduler.duplicates``.
     * window_blocks: the ``block_sizes.of_prefill`` of the loads that have succeeded.
-    * mismatched: the loads that have failed with one of ``PROMPT_MISMATCHES``.
     * offers: prefill's first token of the loads that have succeeded, or why it cannot be used.
     """
 
@@ -141,7 +140,6 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
     unpin: list[int] = field(default_factory=list)
     duplicates: set[str] = field(default_factory=set)
     window_blocks: dict[str, str] = field(default_factory=dict)
-    mismatched: set[str] = field(default_factory=set)
     offers: dict[str, Offer | str] = field(default_factory=dict)
 
     def aggregate(self, other: WorkerMetadata) -> WorkerMetadata:
@@ -151,7 +149,6 @@ class WorkerMetadata(KVConnectorWorkerMetadata):
             unpin=self.unpin + other.unpin,
             duplicates=self.duplicates | other.duplicates,
             window_blocks=self.window_blocks | other.window_blocks,
-            mismatched=self.mismatched | other.mismatched,
             offers=self.offers | other.offers,
         )
 
@@ -657,8 +654,6 @@ class DecodeWorker(Worker[DecodeTransfer]):
         if not is_duplicate:
             self.invalid_blocks.update(block_ids)
         cause = transfer.failure or transfer.given_up_as or ""
-        if cause.startswith(PROMPT_MISMATCHES):
-            self._next_report().mismatched.add(rid)
         if transfer.poll() == KVPoll.Success:  # The endpoint has seen no failure to count.
             self.endpoint.note_failure(cause, transfer.pair, rid)
             self.has_given_up = True

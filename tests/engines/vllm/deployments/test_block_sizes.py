@@ -236,12 +236,13 @@ def endings(pair, tokens, told):
     return {pair.decode.ended[rid].finish_reason.name for rid in rids}
 
 
+def with_embeddings(config):
+    config.model_config.enable_prompt_embeds = True
+    by_token.attention(config)
+
+
 @pytest.mark.ci
 def test_media_without_a_placeholder_are_missed_even_if_the_proxy_drops_their_key(start):
-    def with_embeddings(config):
-        config.model_config.enable_prompt_embeds = True
-        by_token.attention(config)
-
     pair = start(Case(with_embeddings, blocks=(32, 32)), policy="recompute")
     answer = prefilled(pair, "media", prompt(70), prompt_embeds=torch.rand(70, 8))
     assert endings(pair, prompt(70), without({"kv_media"}, answer.kv_transfer_params)) == {"ERROR"}
@@ -250,6 +251,21 @@ def test_media_without_a_placeholder_are_missed_even_if_the_proxy_drops_their_ke
     assert endings(pair, prompt(71), without({"kv_media"}, text)) == {"LENGTH"}
     mixed_up = prefilled(pair, "mixed up", prompt(72)).kv_transfer_params
     assert endings(pair, prompt(72, "other"), mixed_up) == {"LENGTH"}
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(
+    ("configure", "keys"),
+    [(with_embeddings, {"kv_media"}), (by_token.some_windows, {"early_token", "kv_tokens"})],
+)
+def test_a_failed_load_is_recomputed_only_if_the_keys_show_the_prompt_to_be_whole(
+    start, configure, keys
+):
+    pair = start(Case(configure, blocks=(32, 32)), policy="recompute")
+    for length, dropped, ending in ((70, keys, "ERROR"), (71, set(), "LENGTH")):
+        told = prefilled(pair, f"prompt of {length}", prompt(length)).kv_transfer_params
+        unreachable = told | {"bootstrap": "no address"}
+        assert endings(pair, prompt(length), without(dropped, unreachable)) == {ending}
 
 
 @pytest.mark.ci
