@@ -31,6 +31,7 @@ from engines.sglang.support.legs import ADMIN_KEY, administer, leg, traced
 from engines.sglang.support.models import eagle, lora
 from engines.support.asking import answered, is_free
 from engines.support.repackaging import repackaged
+from engines.support.writer import have_written
 from safetensors.torch import load_file
 from support.waiting import until
 
@@ -360,6 +361,23 @@ def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes
     for each in (waiting, taken):
         each.compare_weights_again()
     assert (waiting.poll(), taken.poll()) == (0, 4) and DIFFERS in str(waiting.cause)
+
+
+def test_a_thread_that_a_custom_loader_has_left_cannot_write_unnoticed(
+    model: Path, tmp_path: Path
+) -> None:
+    loader = "engines.sglang.injected.late_writer.start"
+    arguments = {"prefill": [*ADMIN_KEY, "--custom-weight-loader", loader]}
+    signal = tmp_path / "signal"
+    with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
+        signals = dict.fromkeys([str(signal), str(tmp_path / "never")], torch.ones(1))
+        from_tensors(pair.prefill, signals, load_format=loader)
+        from_disk(pair.prefill, model)
+        assert outcome(pair, model) == "right"
+        have_written(signal)
+        assert "prefill has unknown weights" in outcome(pair, model)
+        from_disk(pair.prefill, model)
+        assert outcome(pair, model) == "right"
 
 
 def test_weights_that_come_from_no_files_are_compared_too(

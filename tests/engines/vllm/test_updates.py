@@ -16,6 +16,7 @@ import pytest
 import requests
 from engines.support.asking import alone, answered, is_free
 from engines.support.repackaging import repackaged
+from engines.support.writer import have_written
 from engines.vllm.support import models as vllm_models
 from safetensors.torch import load_file, save_file
 from support.waiting import until
@@ -194,6 +195,25 @@ def test_weights_that_were_written_unseen_are_left_to_the_version(
     assert is_served(pair)
     rpc(pair.decode, "change_one_value")
     assert "prefill has unknown weights (version v2), decode has unknown weights;" in refusal(pair)
+
+
+@pytest.mark.ci
+def test_a_direct_write_is_noticed_beside_a_load_and_from_a_thread(
+    pair: VLLMPair, model: Path, tmp_path: Path
+) -> None:
+    rpc(pair.prefill, "load_and_change", folder=str(model))
+    assert "prefill has unknown weights" in refusal(pair)
+    reload(pair.prefill, model)
+
+    for each in pair.servers:
+        rpc(each, "start_writer", signal=str(tmp_path / each.name))
+    assert is_served(pair)
+    have_written(tmp_path / "decode")
+    assert "decode has unknown weights" in refusal(pair)
+    have_written(tmp_path / "prefill")
+    for each in pair.servers:
+        post(each, "update_weight_version", new_version="v3")
+    assert is_served(pair)
 
 
 def test_an_rpc_that_changes_nothing_and_sleep_at_level_1_keep_the_match(pair: VLLMPair) -> None:

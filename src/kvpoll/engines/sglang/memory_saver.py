@@ -37,6 +37,11 @@ class MemorySaver:
         self.is_enabled = bool(get_exec().features.enable_memory_saver)
         self.release_requests = 0
         self._updates = updates
+        self._updater: SchedulerWeightUpdaterManager | None = None
+
+    def has_weights(self) -> bool:
+        """Return whether the weights have their memory."""
+        return self._updater is None or "weights" not in self._updater.offload_tags
 
     @property
     def hooks(self) -> dict[str, Hook]:
@@ -51,9 +56,10 @@ class MemorySaver:
         **kwargs: object,
     ) -> object:
         self.release_requests += 1
+        self._updater = updater
         result = release(updater, *args, **kwargs)
         with logged("following the memory saver"):
             features = get_exec().features
-            if "weights" in updater.offload_tags and not features.enable_weights_cpu_backup:
+            if not self.has_weights() and not features.enable_weights_cpu_backup:
                 self._updates.discarded(keeps_draft=features.enable_draft_weights_cpu_backup)
         return result

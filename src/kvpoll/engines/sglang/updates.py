@@ -21,7 +21,7 @@ from sglang.srt.runtime_context import get_parallel
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
-from kvpoll.engines.weights import ranks, stamps, tensors
+from kvpoll.engines.weights import direct_writes, ranks, stamps, tensors
 
 if TYPE_CHECKING:
     import torch
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from sglang.srt.managers.scheduler_components.weight_updater import (
         SchedulerWeightUpdaterManager,
     )
+    from sglang.srt.server_args import ServerArgs
 
     from kvpoll.engines.sglang.hooks import Hook
 
@@ -136,6 +137,13 @@ class Updates:
         if has_lora:
             found |= dict.fromkeys((hooks.LOAD_LORA, hooks.LOAD_LORA_TENSORS), self._load_adapter)
         return found
+
+    def probe_if_extended(self, server_args: ServerArgs, is_resident: Callable[[], bool]) -> None:
+        """Look for direct writes if the scheduler runs a plugin or a loader of the operator's."""
+        model, loaded = served(is_draft=False)
+        has_plugins = direct_writes.has_plugins_of_others("sglang.srt.plugins")
+        if model is not None and (has_plugins or server_args.custom_weight_loader):
+            self._weights.probe = direct_writes.Probe(model, loaded, is_resident)
 
     def set_version(self, version: str | None) -> None:
         """Record SGLang's ``weight_version`` as the version of the current weights."""

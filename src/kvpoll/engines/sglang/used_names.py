@@ -75,7 +75,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
         Use("srt.arg_groups.fields.exec_:ExecMoe", "elastic_ep_backend"),
         Use("srt.arg_groups.fields.lora:Lora", "enable_lora lora_paths"),
-        Use("srt.arg_groups.fields.model:Model", "download_dir load_format"),
+        Use("srt.arg_groups.fields.model:Model", "custom_weight_loader download_dir load_format"),
         Use("srt.arg_groups.fields.observability:Observability", "enable_metrics"),
         Use(
             "srt.arg_groups.fields.parallel:Parallel",

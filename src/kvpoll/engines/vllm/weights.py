@@ -4,8 +4,10 @@
   tensors are sampled.
 * ``start_weight_update``, ``update_weights`` and ``finish_weight_update``: the tensors are sampled,
   if the backend passes them all to ``load_weights``.
-* Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A change
-  on any rank makes the weights unknown.
+* Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A direct
+  write on any rank makes the weights unknown.
+* A thread or another process: after such an RPC, and with a worker class or plugin of the
+  operator's, transfers check a piece of each matrix.
 * Sleep at level 2: the weights are unknown until they are loaded again.
 * A new weight version: the engine core passes it on to the workers.
 * Loading a LoRA adapter: its files are sampled, and count if they stay the same during the load.
@@ -29,7 +31,7 @@ from vllm.logger import init_logger
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import plugin, releases
 from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
-from kvpoll.engines.weights import checkpoints, stamps, tensors
+from kvpoll.engines.weights import checkpoints, direct_writes, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
@@ -85,7 +87,6 @@ class Updates:
 
     * session: the weights that a weight transfer is updating.
     * adapters: the loaded LoRA adapters, by their integer id.
-    * checksums: each model's mark and parameter checksums from before the current RPC.
     """
 
     def __init__(self, given: Mapping[str, Any], config: VllmConfig, worker: Worker) -> None:
@@ -100,7 +101,6 @@ class Updates:
             )
         self.session: stamps.Weights | None = None
         self.adapters: dict[int, stamps.Adapter] = {}
-        self.checksums: list[tuple[int, object]] | None = None
         self._is_asleep = False
         model_runner = getattr(worker, "model_runner", None)
         self._lora_manager: WorkerLoRAManager = getattr(model_runner, "lora_manager", None)
@@ -113,6 +113,9 @@ class Updates:
                 PATCHES.around(self._worker, f"Worker.{name}", getattr(self, name))
         if self._lora_manager is not None:
             PATCHES.around(self._lora_manager, "WorkerLoRAManager.add_adapter", self._add_adapter)
+        is_own_worker = not type(worker).__module__.startswith("vllm.")
+        if is_own_worker or direct_writes.has_plugins_of_others("vllm.general_plugins"):
+            self._expect_direct_writes()
 
     def _weights_of(
         self, given: Mapping[str, Any], model: torch.nn.Module | None, model_config: ModelConfig
@@ -204,7 +207,7 @@ class Updates:
         Some backends plan by passing fake tensors to ``load_weights``.
         """
         with ExitStack() as stack:
-            for weights, _ in self._models():
+            for weights in self._all_weights():
                 stack.enter_context(weights.loaded.ignoring())
             return call(*args, **kwargs)
 
@@ -268,7 +271,7 @@ class Updates:
         self._is_asleep = True
         level = args[0] if args else kwargs.get("level", 1)
         if level > 1:  # Level 1 offloads the weights, and level 2 discards them.
-            for weights, _ in self._models():
+            for weights in self._all_weights():
                 weights.discarded()
         return call(*args, **kwargs)
 
@@ -301,47 +304,40 @@ class Updates:
 
     def before_rpc(self) -> None:
         """Take checksums, because unknown code is about to run in the worker."""
-        self.checksums = self._checksums()
+        self.weights.stop_probe()
+        if not self._is_asleep:
+            dtype = self._config.model_config.dtype
+            self.weights.loaded.audit = direct_writes.Audit(self._worker.get_model(), dtype)
 
-    def after_rpc(self) -> list[int]:
-        """Return the indices of the models that the RPC has changed without loading a tensor."""
-        before = self.checksums
-        self.checksums = None
-        after = None if before is None else self._checksums()
-        if before is None or after is None:
-            return []
-        changed = []
-        for index, (old, new) in enumerate(zip(before, after, strict=False)):
-            old_mark, old_checksums = old
-            new_mark, new_checksums = new
-            if old_mark == new_mark and old_checksums != new_checksums:
-                changed.append(index)
-        return changed
+    def after_rpc(self) -> bool:
+        """Return whether the RPC has written parameters directly."""
+        audit = self.weights.loaded.audit
+        self.weights.loaded.audit = None
+        self._expect_direct_writes()  # It may have started a thread, or shared the memory.
+        if audit is None:
+            return False
+        audit.close()
+        return not self._is_asleep and audit.has_found_write()
 
-    def overwritten(self, index: int) -> None:
-        """Mark a model's weights as unknown, because ``after_rpc`` has listed it on some rank."""
-        weights, _ = self._models()[index]
-        weights.overwritten()
+    def overwritten(self) -> None:
+        """Mark the weights as unknown, because ``after_rpc`` has found a write on some rank."""
+        self.weights.overwritten()
+        self.weights.restart_probe()
+
+    def _expect_direct_writes(self) -> None:
+        if self.weights.probe is None:
+            self.weights.probe = direct_writes.Probe(
+                self._worker.get_model(), self.weights.loaded, lambda: not self._is_asleep
+            )
+        else:
+            self.weights.restart_probe()
 
     def named(self, version: str) -> None:
         """Record the version that the operator has given to the weights."""
         self.weights.named(version)
 
-    def _checksums(self) -> list[tuple[int, object]] | None:
-        if self._is_asleep:
-            return None
-        return [
-            (weights.mark, [_checksum(parameter) for parameter in model.parameters()])
-            for weights, model in self._models()
-        ]
-
-    def _models(self) -> list[tuple[stamps.Weights, torch.nn.Module]]:
-        models = [(self.weights, self._worker.get_model())]
-        if self.weights.draft is not None:
-            draft = getattr(self._worker, "get_draft_model", lambda: None)()
-            if draft is not None:
-                models.append((self.weights.draft, draft))
-        return models
+    def _all_weights(self) -> list[stamps.Weights]:
+        return [self.weights] if self.weights.draft is None else [self.weights, self.weights.draft]
 
 
 def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
@@ -376,8 +372,8 @@ def follow_engine_core(core: EngineCore) -> None:
             return call(method, *args, **kwargs)
         finally:
             # A decode rank gets the stamp of one prefill rank, whose own share may be unchanged.
-            for index in set().union(*filter(None, call_workers("after_rpc"))):
-                call_workers("overwritten", index)
+            if any(call_workers("after_rpc")):
+                call_workers("overwritten")
 
     def set_weight_version(call: Callable[..., object], weight_version: str) -> object:
         call_workers("named", weight_version)
@@ -409,11 +405,3 @@ def _in_worker(worker: Worker, name: str, *arguments: object) -> object:
         if updates is not None:
             return getattr(updates, name)(*arguments)
     return None
-
-
-def _checksum(parameter: torch.Tensor) -> checkpoints.Sample:
-    """Return a parameter's sample and checksum. Reading it in the order of memory avoids a copy."""
-    dense = parameter.data.permute(
-        sorted(range(parameter.ndim), key=parameter.stride, reverse=True)
-    )
-    return tensors.sample(dense, dense.dtype).stored

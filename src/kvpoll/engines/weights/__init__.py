@@ -11,6 +11,7 @@ Each tensor has a *sample* of a few values, which is all that a peer of 0.9.0 co
 * ``checksums`` sums it, and ``ranks`` lets the ranks share that work.
 * ``corners`` samples the model's parameters, and ``parameters`` sums them, for loaders that bypass
   that method.
+* ``direct_writes`` notices other code that writes the parameters later.
 * ``digests`` reduces all that to one digest for each part of the model.
 * ``stamps`` follows updates, and makes the stamps. Start reading there.
 * ``comparison`` has the contents of a stamp, and decides whether two agree.

@@ -72,12 +72,14 @@ class Record:
     * stored: its tensors, used or not, as a checkpoint stores them.
     * calls: counts the loads of tensors, and the writes that could not be sampled.
     * changes: counts those of them that made a difference.
+    * open_loads: counts the loads that are under way, as in another thread.
     """
 
     def __init__(self) -> None:
         self.stored: dict[str, checkpoints.Sample] = {}
         self.calls = 0
         self.changes = 0
+        self.open_loads = 0
 
     def overwritten(self) -> None:
         """Mark every tensor as unknown until it is loaded again."""

@@ -52,6 +52,7 @@ from kvpoll.engines.weights.digests import (
 from kvpoll.runtime.pools.aux_row import Stamp, lacks_stamps
 
 if TYPE_CHECKING:
+    from kvpoll.engines.weights.direct_writes import Probe
     from kvpoll.engines.weights.tensors import Loaded
 
 NOT_FROM_FILES: Final = ("remote", "remote_instance", "modelexpress", "tensorizer")
@@ -169,12 +170,14 @@ class Stamper(ABC):
 
     * draft: the draft model's weights, which are compared if both servers have one.
     * on_uncompared: gets the parts that could not be compared, for each transfer that this refuses.
+    * probe: notices direct writes. An adapter sets it once the process may run code of others.
     """
 
     def __init__(self, given: Mapping[str, Any], loaded: digests.Record) -> None:
         self.loaded = loaded
         self.draft: Self | None = None
         self.on_uncompared: Callable[[Sequence[str]], None] = lambda parts: None
+        self.probe: Probe | None = None
         self._is_checked = _is_checked(given)
         self._version = _Version(text="", mark=0)
         self._next_version = ""  # It takes effect when the last open update ends.
@@ -204,6 +207,7 @@ class Stamper(ABC):
     @contextmanager
     def _updating(self) -> Iterator[Update]:
         update = Update()
+        self.stop_probe()
         calls_before = self.loaded.calls
         self._open_updates += 1
         try:
@@ -220,6 +224,7 @@ class Stamper(ABC):
 
     def begin(self) -> None:
         """Begin a session of updates. Until its ``end``, the weights match no others."""
+        self.stop_probe()
         self._open_updates += 1
         self._calls_at_begin = self.loaded.calls
 
@@ -238,6 +243,26 @@ class Stamper(ABC):
         if self._next_version and not self._open_updates:
             self._version = _Version(self._next_version, self.mark)
             self._next_version = ""
+        self.restart_probe()
+
+    def stop_probe(self) -> None:
+        """Check for a direct write, before a call that may change the weights."""
+        self._check_probe()
+        if self.probe is not None:
+            self.probe.stop()
+
+    def restart_probe(self) -> None:
+        """Accept the values that such a call has left."""
+        if self.probe is not None and not self._is_changing():
+            self.probe.restart()
+
+    def _check_probe(self) -> None:
+        if self.probe is not None and not self._is_changing() and self.probe.has_found_write():
+            self.overwritten()
+            self.probe.restart()
+
+    def _is_changing(self) -> bool:
+        return bool(self._open_updates or self.loaded.open_loads)
 
     def overwritten(self) -> None:
         """Mark every tensor as unknown until it is loaded again."""
@@ -252,6 +277,7 @@ class Stamper(ABC):
         if self._open_updates:
             self._next_version = text
         else:
+            self._check_probe()  # Noticed later, an earlier write would clear this version.
             self._version = _Version(text, self.mark)
 
     # -- transfers
@@ -281,13 +307,16 @@ class Stamper(ABC):
 
     def _current(self, adapter: Adapter | str | None = None, is_steady: bool = True) -> Description:
         """Describe the weights of this moment, with the draft model and a request's adapter."""
-        if not self._open_updates:
+        if self.probe is not None and self.probe.is_due():
+            self._check_probe()
+        is_changing = self._is_changing()
+        if not is_changing:
             self._refresh()
         return msgspec.structs.replace(
             self._own,
             # A version names only the weights that were loaded when it was given.
             version=self._version.text if self._version.mark == self.mark else "",
-            is_steady=is_steady and not self._open_updates,
+            is_steady=is_steady and not is_changing,
             **self._draft_fields(),
             **_adapter_fields(adapter),
         )

@@ -37,6 +37,7 @@ from kvpoll.engines.weights.digests import (
     hashed,
     part_of,
 )
+from kvpoll.engines.weights.direct_writes import Audit
 
 NamedTensor = tuple[str, torch.Tensor, *tuple[object, ...]]
 """What ``load_weights`` iterates over: a name, a tensor, and whatever a loader adds."""
@@ -133,6 +134,7 @@ class Loaded(Record):
     * used: the kinds of tensor (``_kind_of``) that the model has touched.
     * corners: the samples of its parameters after the first load; None until ``sample_parameters``.
     * blocks: the sums of its parameters, from the same moment.
+    * audit: is told of each load while unknown code runs.
     """
 
     def __init__(
@@ -146,6 +148,7 @@ class Loaded(Record):
         self.used: set[str] = set()
         self.corners: Corners | None = None
         self.blocks: parameters.Blocks = {}
+        self.audit: Audit | None = None
         self._share = share
         self._kind = functools.cache(self._kind_of)
         self._dtype = dtype
@@ -216,6 +219,8 @@ class Loaded(Record):
         def sampled() -> Iterator[NamedTensor]:
             for entry in weights:
                 name, tensor = entry[:2]
+                if self.audit is not None:
+                    self.audit.before_tensor(name)
                 # Removing the old sample first puts the new one at the end.
                 previous.setdefault(name, self.samples.pop(name, None))
                 self.samples[name] = sample(tensor, self._dtype, self._sums(name))
@@ -230,6 +235,7 @@ class Loaded(Record):
                     views[id(view)] = view
                     yield name, view, *entry[2:]
 
+        self.open_loads += 1
         try:
             # A loader may go through a list twice. An iterator must stay lazy, to save memory.
             return load(list(sampled()) if isinstance(weights, list | tuple) else sampled())
@@ -244,6 +250,9 @@ class Loaded(Record):
                 self.changes += 1
             if previous:
                 self.calls += 1
+            self.open_loads -= 1
+            if self.audit is not None:
+                self.audit.after_load()
 
     def _sums(self, name: str) -> bool:
         """Return whether this rank sums a tensor."""

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from engines.support.writer import write_on_signal
 from safetensors.torch import load_file
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.weight_transfer import base, factory
@@ -93,6 +94,13 @@ class Extension:
         """Change one weight, on the last rank alone, in a place that no sample covers."""
         if self.rank == self.parallel_config.world_size - 1:
             self.get_model().model.embed_tokens.weight.data[100, 7] += 1
+
+    def load_and_change(self: Any, folder: str) -> None:
+        self.load_tensors(folder)
+        self.change_one_value()
+
+    def start_writer(self: Any, signal: str) -> None:
+        write_on_signal(self.get_model(), Path(signal))
 
     def use_backend(self: Any, name: str) -> None:
         self.vllm_config.weight_transfer_config.backend = name

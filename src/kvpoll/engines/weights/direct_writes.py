@@ -1,0 +1,246 @@
+"""Notices code that writes a model's parameters without its ``load_weights``.
+
+Torch records no such write: ``parameter.data`` has a version counter of its own, and another
+process can write through shared memory. So the values are read again.
+
+* ``Audit`` sums every parameter around one call of unknown code.
+* ``Probe`` covers the time between such calls, in which a thread or another process may write. It
+  is read for transfers, so it has only a piece of each matrix.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from importlib.metadata import entry_points
+from typing import Final, NamedTuple
+
+import torch
+from torch.nn.modules.module import register_module_parameter_registration_hook
+
+from kvpoll.engines.weights import checksums
+from kvpoll.engines.weights.digests import NUMBER, Record
+from kvpoll.runtime.pools.side_stream import SideStream
+
+PIECE_BYTES: Final = 1024
+"""How much of each matrix a probe reads. A step of RL changes about one value in a hundred."""
+
+PROBE_INTERVAL_S: Final = 0.02
+"""Transfers within this time share one reading of the probe."""
+
+
+class _Summed(NamedTuple):
+    """Describes a parameter. A new form means that it was unloaded, or packed for a kernel."""
+
+    form: tuple[object, ...]
+    checksum: bytes
+
+
+class Audit:
+    """Tells whether one call of unknown code has written parameters outside ``load_weights``.
+
+    A load may change the layer whose number is in the tensor's name. So that layer is checked
+    before the load, and summed again after it. From then on, only its parameters in the model's
+    ``dtype`` count, because the caller goes on to pack the quantized ones in place.
+
+    A load may also leave a parameter without memory, and fill it later, as vLLM's reload does with
+    padded embeddings. Such a parameter is summed when its module gets it back.
+    """
+
+    def __init__(self, model: torch.nn.Module, dtype: torch.dtype) -> None:
+        self._model = model
+        self._dtype = dtype
+        self._expected: dict[str, dict[str, _Summed]] = defaultdict(dict)
+        for name, parameter in model.named_parameters():
+            self._expected[_layer_of(name)][name] = _summed(parameter)
+        self._loading: set[str] = set()
+        self._unfilled: dict[tuple[torch.nn.Module, str], str] = {}
+        self._has_loaded = False
+        self._has_seen_write = False
+        self._hook = register_module_parameter_registration_hook(self._registered)
+
+    def close(self) -> None:
+        """Stop following the model."""
+        self._hook.remove()
+
+    def before_tensor(self, name: str) -> None:
+        """Check the layer into which ``load_weights`` is about to load this tensor."""
+        self._has_loaded = True
+        layer = _layer_of(name)
+        if _is_expert(name):
+            # A layer's experts are one parameter, which is too large to sum for each of them.
+            expected = self._expected[layer]
+            self._expected[layer] = {key: expected[key] for key in expected if not _is_expert(key)}
+        elif layer not in self._loading:
+            self._loading.add(layer)
+            self._check(layer)
+
+    def after_load(self) -> None:
+        """Accept what one call of ``load_weights`` has written."""
+        for layer in self._loading:
+            parameters = self._parameters(layer)
+            self._expected[layer] = {}
+            for name, parameter in parameters.items():
+                if parameter.dtype == self._dtype:
+                    self._expected[layer][name] = _summed(parameter)
+                    if parameter.is_meta:
+                        self._unfilled[self._place_of(name)] = name
+        self._loading.clear()
+
+    def _registered(self, module: torch.nn.Module, attribute: str, value: torch.Tensor) -> None:
+        name = self._unfilled.get((module, attribute), "")
+        expected = self._expected.get(_layer_of(name), {})
+        if name in expected:
+            expected[name] = _summed(value)
+
+    def has_found_write(self) -> bool:
+        """Check every layer, after the call."""
+        for layer in self._expected:
+            self._check(layer)
+        return self._has_seen_write
+
+    def _check(self, layer: str) -> None:
+        for name, parameter in self._parameters(layer).items():
+            before = self._expected[layer][name]
+            now = _summed(parameter)
+            is_part_of_load = self._has_loaded and now.form != before.form
+            if now != before and not is_part_of_load:
+                self._has_seen_write = True
+
+    def _parameters(self, layer: str) -> dict[str, torch.Tensor]:
+        """Look a layer's parameters up by name, since a load may have replaced or removed them."""
+        found = {}
+        for name in self._expected[layer]:
+            module, attribute = self._place_of(name)
+            parameter = getattr(module, attribute, None)
+            if parameter is not None:
+                found[name] = parameter
+        return found
+
+    def _place_of(self, name: str) -> tuple[torch.nn.Module, str]:
+        owner, _, attribute = name.rpartition(".")
+        return self._model.get_submodule(owner), attribute
+
+
+class _Reading(NamedTuple):
+    """Holds a probe's matrices and pieces, and their state at one value of ``Record.calls``."""
+
+    calls: int
+    matrices: list[torch.Tensor]
+    addresses: list[int]
+    pieces: list[torch.Tensor]
+    values: bytes
+
+
+class Probe:
+    """Tells whether a piece of any matrix has changed since the last reading, without a load.
+
+    is_resident: returns False while the engine has given up the memory of the weights.
+    """
+
+    def __init__(
+        self, model: torch.nn.Module, loaded: Record, is_resident: Callable[[], bool]
+    ) -> None:
+        self._model = model
+        self._loaded = loaded
+        self._is_resident = is_resident
+        self._reading: _Reading | None = None
+        self._read_at_s = 0.0
+        first = next(model.parameters())
+        self._device = first.device
+        self._stream = SideStream(first)
+        self.restart()
+
+    def is_due(self) -> bool:
+        """Return whether a transfer should read the probe again."""
+        return time.monotonic() - self._read_at_s >= PROBE_INTERVAL_S
+
+    def has_found_write(self) -> bool:
+        """Compare the values with the last reading. After a load, start again instead."""
+        reading = self._reading
+        if not self._is_resident():
+            return False
+        if reading is None or reading.calls != self._loaded.calls:
+            self.restart()
+            return False
+        pieces = reading.pieces
+        if reading.addresses != [matrix.data_ptr() for matrix in reading.matrices]:
+            pieces = list(map(_piece, reading.matrices))
+        return self._read(pieces) != reading.values
+
+    def restart(self) -> None:
+        """Accept the present values."""
+        self.stop()
+        if not self._is_resident():
+            return
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)  # An update's copies may still be queued.
+        matrices = self._matrices()
+        pieces = list(map(_piece, matrices))
+        self._reading = _Reading(
+            calls=self._loaded.calls,
+            matrices=matrices,
+            addresses=[matrix.data_ptr() for matrix in matrices],
+            pieces=pieces,
+            values=self._read(pieces),
+        )
+
+    def stop(self) -> None:
+        """Forget the reading, which would keep in memory the parameters that an update replaces."""
+        self._reading = None
+
+    def _matrices(self) -> list[torch.Tensor]:
+        """Return the matrices that the engine never writes while it serves.
+
+        It moves experts between ranks, and offloaded layers take turns in one buffer.
+        """
+        found = [
+            parameter
+            for name, parameter in self._model.named_parameters()
+            if parameter.ndim == 2 and parameter.device == self._device and not _is_expert(name)
+        ]
+        users = Counter(matrix.data_ptr() for matrix in found)
+        return [matrix for matrix in found if matrix.numel() and users[matrix.data_ptr()] == 1]
+
+    def _read(self, pieces: list[torch.Tensor]) -> bytes:
+        self._read_at_s = time.monotonic()
+        if not pieces:
+            return b""
+        with self._stream.until_done():
+            return torch.cat(pieces).cpu().numpy().tobytes()
+
+
+def has_plugins_of_others(group: str) -> bool:
+    """Return whether an engine's group of entry points has more than its own and kvpoll's."""
+    engine = group.partition(".")[0]
+    packages = {point.module.partition(".")[0] for point in entry_points(group=group)}
+    return bool(packages - {engine, "kvpoll"})
+
+
+def _layer_of(name: str) -> str:
+    """Return the number of a tensor's layer, or "" if it is outside the layers."""
+    number = NUMBER.search(name)
+    return number[0] if number else ""
+
+
+def _is_expert(name: str) -> bool:
+    return "expert" in name
+
+
+def _in_memory_order(parameter: torch.Tensor) -> torch.Tensor:
+    """Permute a parameter so that reading it needs no copy."""
+    return parameter.data.permute(sorted(range(parameter.ndim), key=parameter.stride, reverse=True))
+
+
+def _summed(parameter: torch.Tensor) -> _Summed:
+    form = parameter.shape, parameter.dtype, parameter.is_meta
+    if parameter.is_meta or not parameter.numel():
+        return _Summed(form, b"")
+    return _Summed(form, checksums.of_tensor(_in_memory_order(parameter), parameter.dtype))
+
+
+def _piece(matrix: torch.Tensor) -> torch.Tensor:
+    """Return a view of the first bytes of a matrix's middle row."""
+    rows = _in_memory_order(matrix)
+    return rows[len(rows) // 2].view(torch.uint8)[:PIECE_BYTES]
