@@ -52,8 +52,7 @@ CONTENTS: Final = {
 """For each page, its modules and their names, in the order in which they are shown."""
 
 INTERNAL: Final = {
-    "Endpoint": "health_changed last_status status",
-    "PrefillEndpoint": "pages_taken",
+    "Endpoint": "do last_status status",
     "Transfer": "__init__ call_back give_back move pages_out refuse show",
     "DecodeTransfer": "has_expected_payload",
     "Layout": "geometry groups outline page_list_of rank_groups short_rows_bytes with_payload_room",

@@ -73,7 +73,7 @@ class DecodeTransfer(Transfer):
         """
         if digest_bytes:
             self._check_digest_bytes(digest_bytes, expect)
-        elif not expect and "prompt" not in self.endpoint.settings.skip_checks:
+        elif not expect and "prompt" not in self._client.settings.skip_checks:
             raise TransferError(f"publish: {self.rid} {NEEDS_DIGEST}")
         given = page_list(pages)
         work = self._device_work("publish", after)
@@ -97,14 +97,14 @@ class DecodeTransfer(Transfer):
             self._expected = expected
             self._digest_bytes = len(expected) or digest_bytes
         if not self._digest_bytes:
-            self.endpoint.note_missing_digest(self)
+            self._client.note_missing_digest(self)
         self._call_rank(self._rank.publish, given or NO_PAGES, work)
         return True
 
     def _check_digest_bytes(self, digest_bytes: int, expect: bytes) -> None:
         if expect:
             raise TransferError("publish: expect is compared whole; leave digest_bytes out")
-        limit = self.endpoint.settings.layout.row_bytes - ROW_BYTES
+        limit = self._client.settings.layout.row_bytes - ROW_BYTES
         if type(digest_bytes) is not int or not 0 < digest_bytes <= limit:
             raise TransferError(
                 f"publish: digest_bytes is {digest_bytes!r}, and a payload has at most {limit} "
@@ -134,7 +134,7 @@ class DecodeTransfer(Transfer):
             # ``close`` takes no lock. It sets ``is_closed`` before it reads this flag, so one of
             # the two calls always sees the other.
             self._is_committed = True
-            if self.endpoint.is_closed:
+            if self._client.is_closed:
                 self._is_committed = False
                 raise TransferError(
                     f"commit: the endpoint of {self.rid} is closed, which has given up its pages; "
@@ -164,11 +164,11 @@ class DecodeTransfer(Transfer):
         row = self.aux()
         if row is None or self._has_several_instances:
             return b""
-        return aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
+        return aux_row.unpack_stamp(self._client.pool.get_row(self._shown.row), row)
 
     def prefill_release(self) -> str | None:
         """Return the kvpoll release of the request's prefill, or None if it has reported none."""
-        return self.endpoint.release_of(self._bootstrap)
+        return self._client.release_of(self._bootstrap)
 
     def _awaited(self, poll: KVPoll) -> str:
         if poll is BOOTSTRAPPING:
@@ -194,7 +194,7 @@ class DecodeTransfer(Transfer):
 
     def _read_row(self, index: int) -> aux_row.AuxRow | None:
         """Return the contents of an aux row, unless it is invalid or belongs to another request."""
-        data = self.endpoint.pool.get_row(index) if index >= 0 else b""
+        data = self._client.pool.get_row(index) if index >= 0 else b""
         cached_data, row = self._unpacked
         # The checksum of a long row releases the GIL, so the same bytes are unpacked only once.
         if data != cached_data:

@@ -20,33 +20,27 @@ import time
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.prefill_check import RoundTrips, look_up_ranks
 from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.api.rank_endpoint import CLOSE_LIMIT_S, Endpoint
 from kvpoll.runtime.api.settings import Settings
+from kvpoll.runtime.api.side_clients import DecodeClient, PrefillClient
 from kvpoll.runtime.api.transfer import Transfer
-from kvpoll.runtime.api.transfer_state import SUCCESS, WAITING, KVPoll, TransferError
+from kvpoll.runtime.api.transfer_state import KVPoll, TransferError
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo
-from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.lookups import rank_info
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.page_list import NO_PAGES, PageMask
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import is_loopback, parse_address
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Computed, Pair
-from kvpoll.spec.vocabulary import DECLINED, Incarnation
+from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.decode.receiver import Receiver
-from kvpoll.statemachine.groups import Pages, required_layers
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.client import Entry, RankConfig
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.hosting.live_watch import LiveWatch
 
 __all__ = [
     "CLOSE_LIMIT_S",
@@ -78,6 +72,7 @@ class PrefillEndpoint(Endpoint):
     """
 
     side = "prefill"
+    _client_class = PrefillClient
     rank: Sender
 
     def _engine_name(self) -> str:
@@ -117,57 +112,6 @@ class PrefillEndpoint(Endpoint):
             _log.warning(text, self.node, info.rank_ip)
         return info
 
-    def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender:
-        return Sender(host, self, config)
-
-    def _prepare(
-        self, transfer: Transfer, poll: KVPoll, cause: str | None
-    ) -> tuple[KVPoll, str | None]:
-        if poll is WAITING:
-            self._note_wanted_pages(transfer)
-        if cause is None:
-            return poll, None
-        return super()._prepare(transfer, poll, cause)
-
-    def _note_wanted_pages(self, transfer: Transfer) -> None:
-        pending = transfer.pending
-        wanted = self.rank.wanted_by_group(pending.pair)
-        pending.wanted = wanted
-        if self.settings.layout.block_pages:
-            self._note_block_sizes(transfer)
-        if sum(wanted) != 1:
-            return
-        # A decode that has the whole prompt cached publishes one placeholder, so that it still gets
-        # the aux row. The engine is asked for no page, and the rank gets a filler in its place.
-        destinations = self.rank.decodes.of(Incarnation(*pending.pair, self.epoch))
-        if all(destination.pages == NO_PAGES for destination in destinations if destination.pages):
-            group = self.settings.layout.outline[wanted.index(1)]
-            pending.wanted = (0,) * len(wanted)
-            pending.filler = (group.first,)
-
-    def _note_block_sizes(self, transfer: Transfer) -> None:
-        pending = transfer.pending
-        for destination in self.rank.decodes.of(Incarnation(*pending.pair, self.epoch)):
-            if destination.pages:  # All ranks of an engine have the same sizes.
-                sizes = self.host.writes.size_differences(destination.memory.layout)
-                pending.decode_block_pages = sizes.block_pages
-                return
-
-    def pages_taken(self, entry: Entry, pages: Pages) -> None:
-        """Trace the pages as computed, and copy them to the transport's mirror, if it has one."""
-        super().pages_taken(entry, pages)
-        if self._page_trace is not None and self.host.wants(Computed):
-            self.host.emit(
-                Computed(
-                    t=self.host.now,
-                    node=self.node,
-                    incarnation=entry.incarnation,
-                    chunk=entry.chunks,
-                    pages=tuple(pages),
-                )
-            )
-        self.host.copy_to_mirror(pages)
-
     def admit(
         self,
         room: int,
@@ -196,8 +140,8 @@ class PrefillEndpoint(Endpoint):
         event loop. A transfer that cannot start is Failed: "room_in_use", "bad_room",
         "endpoint_draining" or "endpoint_closed".
         """
-        transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_reusable)
-        return self._open(transfer, self.rank.admit, computing, prefill_dp)
+        transfer = PrefillTransfer(self, rid, room, attempt, on_poll, on_pages_reusable)
+        return self.client.open(transfer, self.rank.admit, computing, prefill_dp)
 
     def suspend(self) -> None:
         """Close this endpoint, and announce that a new one will take its place.
@@ -214,7 +158,7 @@ class PrefillEndpoint(Endpoint):
         Raises BadInput on a timeout, and at once if the server refuses the rank for good (a wrong
         token, or a conflict with another process). Raises TransferError in a callback.
         """
-        self.refuse_own_thread("wait_registered")
+        self.client.refuse_own_thread("wait_registered")
         address = self.settings.bootstrap
         end_s = clock.wall_s() + timeout_s
         while True:
@@ -246,52 +190,11 @@ class DecodeEndpoint(Endpoint):
     """
 
     side = "decode"
+    _client_class = DecodeClient
     rank: Receiver
 
     def _engine_name(self) -> str:
         return self.settings.name or f"decode@{socket.gethostname()}:{os.getpid()}.{next(_numbers)}"
-
-    def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Receiver:
-        rank = Receiver(host, self, config, PageMask(config.pages))
-        host.presumed = None if watch is None else watch.presumed(rank)
-        return rank
-
-    def _prepare(
-        self, transfer: Transfer, poll: KVPoll, cause: str | None
-    ) -> tuple[KVPoll, str | None]:
-        pair = transfer.pending.pair
-        entry = self.rank.entries.get(pair)
-        if poll is SUCCESS and isinstance(transfer, DecodeTransfer):
-            transfer.pending.row = -1 if entry is None else entry.row
-            if entry is not None and self.rank.config.groups:
-                transfer.absent_layers = self._absent_layers(entry)
-            if entry is not None and self.settings.layout.stamped:
-                routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
-                epochs = {route.epoch for route in routes if not route.dummy}
-                transfer._has_several_instances = len(epochs) > 1
-            try:
-                self.host.copy_from_mirror(self.rank.held.get(pair, ()))
-            except Exception as error:  # No abort can change the rank's Success any more.
-                self.host.loop.note(error)
-                return KVPoll.Failed, "internal_error"
-        elif entry is not None and cause is not None and cause.startswith(("topology_", "route_")):
-            return poll, f"{cause}: {self.host.lookups.mismatches.get(entry.engine)}"
-        if cause is None:
-            return poll, None
-        return super()._prepare(transfer, poll, cause)
-
-    def _absent_layers(self, entry: Entry) -> frozenset[int]:
-        """Return the layers of this rank's optional groups that no writer of a request has."""
-        routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
-        writers = [
-            self.rank.peers.find(route.node, route.epoch) for route in routes if not route.dummy
-        ]
-        stages = {peer.layers for peer in writers if peer is not None}
-        if not stages or not all(stages):  # It has not registered its layers.
-            return frozenset()
-        return frozenset(self.rank.config.layers).difference(
-            required_layers(self.rank.config.groups, stages)
-        )
 
     def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
         self.host.lookups.watch_server(bootstrap)
@@ -317,7 +220,7 @@ class DecodeEndpoint(Endpoint):
         The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid
         address, or one outside ``Settings.allowed_prefills``, fails it with "bad_address".
         """
-        transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_reusable)
+        transfer = DecodeTransfer(self, rid, room, attempt, on_poll, on_pages_reusable)
         return self._open_towards(
             transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap)
         )
@@ -332,7 +235,7 @@ class DecodeEndpoint(Endpoint):
             transfer.refuse(f"bad_address: {error}")
             return handle
         transfer._bootstrap = bootstrap
-        return self._open(transfer, begin, bootstrap)
+        return self.client.open(transfer, begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:
         """Notify prefill that this engine will not serve a request.
@@ -341,7 +244,7 @@ class DecodeEndpoint(Endpoint):
 
         The arguments are those of ``admit``. Returns at once.
         """
-        transfer = DecodeTransfer(self, self.rank, None, room, attempt)
+        transfer = DecodeTransfer(self, None, room, attempt)
         transfer.given_up_as = DECLINED
         self._open_towards(transfer, self.rank.decline, str(bootstrap)).release()
 

@@ -18,7 +18,7 @@ from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime.api.transfer import Owner, Transfer
+from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import FAILED, SUCCESS, TRANSFERRING, WAITING, KVPoll
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability import health
@@ -67,11 +67,16 @@ LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
 
 
-class Measured(Owner, Protocol):
+class Measured(Protocol):
     """Declares what the metrics need from their endpoint (``runtime.api.endpoint.Endpoint``)."""
 
+    node: str
     host: Host
     violations: list[Violated]
+
+    @property
+    def callback_errors(self) -> int:
+        """Return how many of the engine's callbacks have raised."""
 
     def last_status(self) -> health.Status:
         """Return the status of the rank, without waiting for its thread."""

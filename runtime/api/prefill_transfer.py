@@ -48,7 +48,7 @@ class PrefillTransfer(Transfer):
         if wanted is None:
             return None
         by_name: dict[str, int] = {}
-        for group, count in zip(self.endpoint.settings.layout.outline, wanted, strict=True):
+        for group, count in zip(self._client.settings.layout.outline, wanted, strict=True):
             by_name[group.name] = by_name.get(group.name, 0) + count
         return by_name
 
@@ -118,7 +118,7 @@ class PrefillTransfer(Transfer):
         return is_taken
 
     def _check_stamp(self, stamp: aux_row.Stamp | None) -> None:
-        needs_stamp = bool(self.endpoint.settings.layout.stamped)
+        needs_stamp = bool(self._client.settings.layout.stamped)
         has_stamp = stamp is not None
         if has_stamp != needs_stamp:
             raise TransferError(
@@ -131,7 +131,7 @@ class PrefillTransfer(Transfer):
             raise TransferError(
                 f"send: what {self.rid} says beside its KV goes with the last pages; set last"
             )
-        if not self.endpoint.settings.layout.rows:
+        if not self._client.settings.layout.rows:
             raise TransferError(
                 f"send: the layout has no aux rows for what {self.rid} says; give rows >= 1"
             )
@@ -162,7 +162,7 @@ class PrefillTransfer(Transfer):
         # The endpoint's thread packs the row later. Packing it here too gives the caller the error.
         try:
             stamp_bytes = len(stamp.packed()) if stamp else 0
-            aux_row.pack(largest, self.endpoint.settings.layout.row_bytes - stamp_bytes)
+            aux_row.pack(largest, self._client.settings.layout.row_bytes - stamp_bytes)
         except BadInput as error:
             raise TransferError(f"send: {error}") from None
         if optional_payload or stamp:
@@ -205,9 +205,9 @@ class PrefillTransfer(Transfer):
 
     def _note_missing_digest(self) -> None:
         # Only the last pipeline stage is asked to give aux data.
-        settings = self.endpoint.settings
+        settings = self._client.settings
         if settings.pp == settings.sizes.pp - 1:
-            self.endpoint.note_missing_digest(self)
+            self._client.note_missing_digest(self)
 
     def computed(self) -> None:
         """Report that a request that was admitted with ``computing=True`` has been computed.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -27,10 +28,10 @@ from kvpoll.runtime.api.transfer_state import (
     TransferError,
 )
 from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import AuxRow, Offer, read_row
 from kvpoll.runtime.pools.page_list import NO_PAGES
-from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.spec.trace import Committed, Pair, Reserved, engine_of, is_of
@@ -38,7 +39,7 @@ from kvpoll.spec.vocabulary import AMBIGUOUS, DRAINING, ROOM_MAX, Incarnation, P
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.client import Entry, RankConfig
 
 ATTEMPT_MAX: Final = 2**31 - 1
 
@@ -56,8 +57,12 @@ POLLS: Final = {poll.name: poll for poll in KVPoll}
 T = TypeVar("T", bound=Transfer)
 
 
-class RankClient:
-    """Keeps the transfers of an ``Endpoint``, as its base class and the ``Client`` of its rank.
+class RankClient(ABC):
+    """Keeps the transfers and the status of one endpoint, as the ``Client`` of its rank.
+
+    * thread: the endpoint's thread, which has not started yet.
+    * make_host: creates the host, given the arguments of ``Host`` that refer to this client.
+    * measured: the rank's status, as that thread has last taken it in whole.
 
     _admitted: the transfers that are not over, by the pair that the engine sees.
     _arriving: the transfers that the endpoint's thread has not opened yet.
@@ -65,29 +70,32 @@ class RankClient:
     _hidden_changes: the transfers with a change that the engine cannot see yet.
     _upcoming: by room, the attempt number that the rank would give next, unless that is 0. The
         endpoint's thread writes it, and ``admit`` reads it.
-    _waiting: one event for each thread that waits in ``_catch_up``.
+    _waiting: one event for each thread that waits in ``catch_up``.
     _overdue: the event of the last such thread that gave up.
     _asked_s: since when a request for the status has been without an answer.
     _leaked: the rank's pairs of the transfers that the engine has dropped without release.
     """
 
-    settings: Settings
-    host: Host
     rank: Sender | Receiver
-    pool: KVPool
-    metrics: EndpointMetrics
-    _thread: threading.Thread
-    _counts: dict[str, Any]
-    _page_trace: PageTrace | None
 
-    def __init__(self, node: str, epoch: int) -> None:
-        self.node = node
-        self.epoch = epoch
-        self.log = Moments(node, epoch)
+    def __init__(
+        self,
+        settings: Settings,
+        config: RankConfig,
+        thread: threading.Thread,
+        metrics: EndpointMetrics,
+        make_host: Callable[..., Host],
+    ) -> None:
+        self.settings = settings
+        self.node = config.node
+        self.epoch = config.epoch
+        self.metrics = metrics
+        self.log = Moments(self.node, self.epoch)
+        self._thread = thread
         self.callback_errors = 0
         self.is_draining = False
         self.is_closed = False
-        self._has_ended = False
+        self.has_ended = False
         self._process = os.getpid()
         self._admitted: dict[Pair, Transfer] = {}
         self._transfers: dict[Pair, Transfer] = {}
@@ -100,6 +108,23 @@ class RankClient:
         self._asked_s: float | None = None
         self._has_warned_of_reuse = False
 
+        # The rank and its host each need the other, so the host's constructor calls this.
+        def make_rank(host: Host) -> Sender | Receiver:
+            self.rank = self._make_rank(host, config)
+            self.rank.numbers.on_change = self._show_upcoming
+            return self.rank
+
+        self.host = make_host(make_rank=make_rank, on_tick=self.measure, moment=self.log)
+        self.pool = self.host.pool
+        self._page_trace: PageTrace | None = PageTrace(
+            self.host, self.node, settings.layout.page_count
+        )
+        self.measure()
+
+    @abstractmethod
+    def _make_rank(self, host: Host, config: RankConfig) -> Sender | Receiver:
+        """Create the rank."""
+
     # -- from any thread
 
     @property
@@ -109,7 +134,11 @@ class RankClient:
 
     def is_running(self) -> bool:
         """Return whether the endpoint's thread still carries out calls from this process."""
-        return not self._has_ended and os.getpid() == self._process
+        return not self.has_ended and not self.is_forked()
+
+    def is_forked(self) -> bool:
+        """Return whether the caller is in a child of the endpoint's process."""
+        return os.getpid() != self._process
 
     def note_dropped(self, transfer: Transfer) -> None:
         """Record that nobody will release a transfer, so that ``health`` can report its aux row."""
@@ -125,7 +154,7 @@ class RankClient:
             raise TransferError(
                 f"{self.node} belongs to process {self._process}; make endpoints after the fork"
             )
-        if not self._has_ended:
+        if not self.has_ended:
             self.host.loop.post(function, *arguments)
 
     def do_later(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
@@ -190,7 +219,7 @@ class RankClient:
             )
         return problem
 
-    def _catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
+    def catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
         """Wait until the endpoint's thread has done what was posted, and has called ``then``.
 
         Returns at once if the thread has ended, or has still not answered an earlier caller that
@@ -202,16 +231,40 @@ class RankClient:
         done = threading.Event()
         self._waiting.add(done)
         self.do(self._answer, then, done)
-        if not self._has_ended and not done.wait(limit_s):
+        if not self.has_ended and not done.wait(limit_s):
             self._overdue = done
         self._waiting.discard(done)
+
+    def last_status(self) -> health.Status:
+        """Return the status that the endpoint's thread has stored last, and ask for a new one."""
+        if self._asked_s is None:  # If no answer comes to this, the thread is stuck.
+            self._asked_s = clock.now_s()
+            self.host.loop.post(self.measure)
+
+        ending = None
+        if not self._thread.is_alive():
+            ending = "closed"
+        elif self.is_draining or self.is_closed:
+            ending = "draining"
+        defects = self.host.loop.defects
+        broken_threads = list(defects.broken_names())
+        if self._is_stuck():
+            broken_threads.append(self._thread.name)
+
+        measured = self.measured._replace(**self._counts)
+        return health.completed(measured, self.host)._replace(
+            ending=ending,
+            transfers=len(self._admitted),
+            defects=tuple(defects.counts),
+            broken_threads=tuple(broken_threads),
+        )
 
     def _is_stuck(self) -> bool:
         """Return whether the endpoint's thread has left a caller without an answer for too long."""
         asked_s = self._asked_s
         return asked_s is not None and clock.now_s() - asked_s > STUCK_S and self._thread.is_alive()
 
-    def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
+    def open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
         """Have the endpoint's thread call ``begin(pair, *arguments)`` for a new transfer.
 
         Returns the engine's handle. A transfer that cannot begin has already failed.
@@ -234,7 +287,7 @@ class RankClient:
         else:
             self._arriving[transfer] = True
             self.do(self._begin, transfer, begin, arguments)
-            if self._has_ended:  # The thread has just ended, and may not have seen this transfer.
+            if self.has_ended:  # The thread has just ended, and may not have seen this transfer.
                 self._refuse_unopened(transfer)
         return handle
 
@@ -256,7 +309,7 @@ class RankClient:
 
     def _refuse_unopened(self, transfer: Transfer) -> None:
         """Fail a transfer that the endpoint's thread will never open."""
-        # ``_fail_all`` may be trying the same, and only one of the two gets the entry.
+        # ``fail_all`` may be trying the same, and only one of the two gets the entry.
         is_first = self._arriving.pop(transfer, False)
         if is_first:
             del self._admitted[transfer.pair]
@@ -356,9 +409,19 @@ class RankClient:
         if transfer is not None:
             self._change(transfer).pending.is_finished = True
 
-    def _fail_all(self) -> None:
+    def abort_all(self) -> bool:
+        """Abort all requests. Returns False if the loop was stopped before that was done."""
+        for pair, transfer in self._transfers.copy().items():
+            if self.host.loop.stopped:
+                return False
+            # The engine's commit may still be in the queue, behind this call.
+            if not transfer._is_committed:
+                self.host.loop.contain(self.rank.abort, pair, "endpoint_closed")
+        return True
+
+    def fail_all(self) -> None:
         """Fail all unfinished transfers and wake all waiters, as the endpoint's thread ends."""
-        self._has_ended = True
+        self.has_ended = True
         unopened = []
         for transfer in self._arriving.copy():
             is_first = self._arriving.pop(transfer, False)  # See ``_refuse_unopened``.
@@ -391,8 +454,24 @@ class RankClient:
         elif room in self._upcoming:
             del self._upcoming[room]
 
+    def measure(self) -> None:
+        """Take the whole status of the rank, which other threads then read."""
+        self._asked_s = None
+        self._is_measured = True
+        self._counts = health.counts(self.host, self._leaked)
+        self.measured = health.measure(self.host)
+
     def _show_changes(self) -> None:
-        """Show the engine all changes of the last step, and run its callbacks."""
+        """Show the engine the status and all changes of the last step, and run its callbacks."""
+        try:
+            if self._is_measured:
+                self._counts = health.counts(self.host, self._leaked)
+            else:
+                self.measure()
+        finally:
+            self._show_transfers()
+
+    def _show_transfers(self) -> None:
         changed = self._hidden_changes
         self._hidden_changes = {}
         for transfer in changed:
@@ -513,8 +592,10 @@ class RankClient:
             return True
         return transfer.has_expected_payload(entry.row)
 
-    def setup_finished(self, entry: Entry) -> None:
+    def setup_finished(self, entry: Entry) -> None:  # noqa: B027
         """No-op: the transfer sees the poll."""
 
     def health_changed(self) -> None:
-        """No-op, unless a subclass keeps a status."""
+        """Have the status measured again, before the engine sees any other effect of this step."""
+        self._is_measured = False
+        self.host.loop.soon(self._show_changes)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import threading
 import time
 from abc import ABC, abstractmethod
@@ -13,11 +12,12 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from kvpoll.runtime.api.metrics import EndpointMetrics, serve
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings, check, resolved, warn_of_unreachable_address
+from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.bootstrap.allowed import AllowedPrefills
 from kvpoll.runtime.bootstrap.client import checked_address
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
@@ -28,7 +28,6 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.memory import RankMemory
 from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.health import Health
-from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.system import clock
@@ -40,15 +39,11 @@ from kvpoll.runtime.transports import listens
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import NodeStarted, Stream, Violated
-from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.spec.trace import NodeStarted, Pair, Stream, Violated
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
-
-if TYPE_CHECKING:
-    from kvpoll.runtime.hosting.live_watch import LiveWatch
 
 CLOSE_LIMIT_S: Final = 5.0
 """``close`` returns within this time, plus the two seconds that a transport may take."""
@@ -74,7 +69,7 @@ PROGRESS_REPORTS: Final = 100
 """``progressed`` wakes the endpoint's thread at most this often per ``engine_stall_s``."""
 
 
-class Endpoint(RankClient, ABC):
+class Endpoint(ABC):
     """Runs one rank with its thread, KV memory and transport. It is the base of both endpoints.
 
     The constructor opens the sockets and starts the thread; ``close`` or a ``with`` block ends
@@ -88,12 +83,11 @@ class Endpoint(RankClient, ABC):
     * epoch: identifies this process instance.
     * pool: the ``KVPool`` that the transport reads or writes.
     * metrics: the Prometheus collector.
-    * transfers: those that are not over, by (room, attempt).
     * violations: the invariant violations that monitored mode has found.
-    * callback_errors: how many of the engine's callbacks have raised.
     """
 
     side = ""
+    _client_class: type[RankClient]
     _has_dp_attention = False
 
     def __init__(self, settings: Settings) -> None:
@@ -105,10 +99,11 @@ class Endpoint(RankClient, ABC):
         self._allowed.warn_of_typos()
         self.protocol, self.profile = self._load_profile()
         self.name = self._engine_name()
-        node = rank_name(
+        self.node = rank_name(
             self.name, settings.sizes, settings.dp, settings.pp, settings.tp, settings.cp
         )
-        super().__init__(node, settings.epoch if settings.epoch is not None else next_epoch())
+        self.epoch = settings.epoch if settings.epoch is not None else next_epoch()
+        self.metrics = EndpointMetrics(self)
         self.violations: list[Violated] = []
         self._progress_due_s = 0.0
         # A signal handler may call ``close``, so this lock is taken once and never waited for.
@@ -125,8 +120,18 @@ class Endpoint(RankClient, ABC):
                 secret=own_secret() if settings.secret is None else settings.secret,
             )
             undo.callback(self._plane.close)
-            self._build(undo)
-            self._thread = Thread(f"kvpoll {self.node}", self._run, defects=self.host.loop.defects)
+            loop = self._make_loop()
+            self._thread = Thread(f"kvpoll {self.node}", self._run, defects=loop.defects)
+            self.client = self._make_client(partial(self._make_host, loop, undo))
+            self.host = self.client.host
+            self.rank = self.client.rank
+            self.pool = self.host.pool
+            self.transport = self.host.transport
+            self.log = self.client.log
+            # Peers on this machine watch a file lock, which shows whether this instance has ended.
+            self._release_instance_lock = begin_life(self.node, self.epoch)
+            undo.callback(self._release_instance_lock)
+            self._start()
             self._plane.hand_over()
             self._thread.start()
             undo.pop_all()
@@ -134,12 +139,6 @@ class Endpoint(RankClient, ABC):
     @abstractmethod
     def _engine_name(self) -> str:
         """Return the name under which peers know this engine."""
-
-    @abstractmethod
-    def _make_rank(
-        self, host: Host, config: RankConfig, watch: LiveWatch | None
-    ) -> Sender | Receiver:
-        """Create the rank."""
 
     # -- construction
 
@@ -159,8 +158,16 @@ class Endpoint(RankClient, ABC):
         """Return the bootstrap addresses of the engines that are known from the start."""
         return {self.name: self.settings.bootstrap} if self.settings.bootstrap else {}
 
-    def _build(self, undo: ExitStack) -> None:
-        """Create the host and the rank. ``undo`` gets what must be closed if the start fails."""
+    def _seed(self) -> int | str:
+        """Return the seed of the random delays between retries."""
+        return self.epoch
+
+    def _make_client(self, make_host: Callable[..., Host]) -> RankClient:
+        config = self._rank_config()
+        return self._client_class(self.settings, config, self._thread, self.metrics, make_host)
+
+    def _make_host(self, loop: Loop, undo: ExitStack, **of_client: Any) -> Host:
+        """Create the host with its rank. ``undo`` gets what must be closed if the start fails."""
         settings = self.settings
         stream = Stream()
         watch = None
@@ -168,19 +175,12 @@ class Endpoint(RankClient, ABC):
             from kvpoll.runtime.hosting.live_watch import LiveWatch
 
             watch = LiveWatch(stream, self.protocol.bounds_of(self.profile), self._violated)
-        loop = self._make_loop()
         if settings.trace is not None:
             self._trace = self._record(Path(settings.trace), loop.origin)
             undo.callback(self._trace.close)
             stream.subscribe_all(self._trace)
 
-        # The rank and its host each need the other, so the host's constructor calls this.
-        def make_rank(host: Host) -> Sender | Receiver:
-            self.rank = self._make_rank(host, self._rank_config(), watch)
-            self.rank.numbers.on_change = self._show_upcoming
-            return self.rank
-
-        self.host = Host(
+        host = Host(
             protocol=self.protocol,
             profile=self.profile,
             plane=self._plane,
@@ -188,29 +188,19 @@ class Endpoint(RankClient, ABC):
             lengths=_Lengths(page_tokens=settings.layout.page_tokens),
             servers=self._servers(),
             memory=self._describe_memory(),
-            make_rank=make_rank,
-            seed=self.epoch,
+            seed=self._seed(),
             token=self._token(),
             info=self._info(),
             # Another tensor shape is left for prefill to refuse, so that both sides learn of it.
             fits=partial(self._problem, tensor_shape=()),
             allowed=self._allowed,
-            moment=self.log,
             stream=stream,
             watch=watch,
+            **of_client,
         )
-        undo.callback(self.host.close)
-        undo.callback(self.host.transport.close)
-        # Peers on this machine watch a file lock, which shows whether this instance has ended.
-        self._release_instance_lock = begin_life(self.node, self.epoch)
-        undo.callback(self._release_instance_lock)
-        self.pool = self.host.pool
-        self.transport = self.host.transport
-        self._page_trace = PageTrace(self.host, self.node, settings.layout.page_count)
-        self.metrics = EndpointMetrics(self)
-        self._start()
-        self._measure()
-        self.host.on_tick = self._measure
+        undo.callback(host.close)
+        undo.callback(host.transport.close)
+        return host
 
     def _describe_memory(self) -> RankMemory:
         settings = self.settings
@@ -278,6 +268,29 @@ class Endpoint(RankClient, ABC):
 
     # -- from the engine
 
+    @property
+    def transfers(self) -> dict[Pair, Transfer]:
+        """Return the transfers that are not over, by (room, attempt)."""
+        return self.client.transfers
+
+    @property
+    def callback_errors(self) -> int:
+        """Return how many of the engine's callbacks have raised."""
+        return self.client.callback_errors
+
+    @property
+    def is_closed(self) -> bool:
+        """Return whether ``close`` has been called."""
+        return self.client.is_closed
+
+    def do(self, function: Callable[..., Any], *arguments: Any) -> None:
+        """Run a function in the endpoint's thread, unless that has ended."""
+        self.client.do(function, *arguments)
+
+    def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:
+        """Log and count a request that has failed before it had a transfer."""
+        self.client.note_failure(cause, pair, rid)
+
     def progressed(self) -> None:
         """Report that the engine's scheduler has taken a step, and is not paused.
 
@@ -298,9 +311,9 @@ class Endpoint(RankClient, ABC):
         its last answer.
         """
         if threading.current_thread() is self._thread:
-            self._measure()
+            self.client.measure()
         else:
-            self._catch_up(STATUS_LIMIT_S, self._measure)
+            self.client.catch_up(STATUS_LIMIT_S, self.client.measure)
         return self.last_status()
 
     def last_status(self) -> health.Status:
@@ -309,32 +322,7 @@ class Endpoint(RankClient, ABC):
         It includes every change that a transfer shows. The rest is at most a quarter of a heartbeat
         interval old.
         """
-        if self._asked_s is None:  # If no answer comes to this, the thread is stuck.
-            self._asked_s = clock.now_s()
-            self.host.loop.post(self._measure)
-
-        ending = None
-        if not self._thread.is_alive():
-            ending = "closed"
-        elif self.is_draining or self.is_closed:
-            ending = "draining"
-        defects = self.host.loop.defects
-        broken_threads = list(defects.broken_names())
-        if self._is_stuck():
-            broken_threads.append(self._thread.name)
-
-        measured = self._status._replace(**self._counts)
-        return health.completed(measured, self.host)._replace(
-            ending=ending,
-            transfers=len(self._admitted),
-            defects=tuple(defects.counts),
-            broken_threads=tuple(broken_threads),
-        )
-
-    def health_changed(self) -> None:
-        """Have the status measured again, before the engine sees any other effect of this step."""
-        self._is_measured = False
-        self.host.loop.soon(self._show_changes)
+        return self.client.last_status()
 
     def health(self) -> Health:
         """Return whether a request can finish here (``ok``), and why. It never blocks.
@@ -380,9 +368,9 @@ class Endpoint(RankClient, ABC):
         seconds; ``close`` would then abort them. Raises TransferError in a callback. A request that
         only decode has admitted fails with "never_opened", and decode then looks prefill up again.
         """
-        self.refuse_own_thread("drain")
-        if not self.is_draining:
-            self.is_draining = True
+        self.client.refuse_own_thread("drain")
+        if not self.client.is_draining:
+            self.client.is_draining = True
             self.do(self.rank.drain)
         end_s = clock.wall_s() + timeout_s
         while not self.status().is_drained:
@@ -406,12 +394,12 @@ class Endpoint(RankClient, ABC):
         pending DNS lookup can outlast the call. So can the transport's shutdown, if the GPU or its
         library hangs; it then keeps the pool allocated, and a warning is logged.
         """
-        if os.getpid() != self._process:  # A forked child must leave its parent's sockets alone.
+        if self.client.is_forked():  # A forked child must leave its parent's sockets alone.
             return
         is_first = self._closing.acquire(blocking=False)
         if not is_first:
             return
-        self.is_closed = True
+        self.client.is_closed = True
         if threading.current_thread() is self._thread:
             Thread(f"kvpoll {self.node} closing", self._close, daemon=False).start()
         else:
@@ -446,7 +434,7 @@ class Endpoint(RankClient, ABC):
     def _close_transport(self) -> None:
         self.transport.close()
         # Peers take the end of this instance as proof that it no longer writes.
-        if self._has_ended and not self._status.writes:
+        if self.client.has_ended and not self.client.measured.writes:
             self._release_instance_lock()
 
     def __enter__(self) -> Self:
@@ -459,39 +447,18 @@ class Endpoint(RankClient, ABC):
 
     def _run(self) -> None:
         with ExitStack() as last:  # all run, in reverse order, even if one raises
-            last.callback(self._fail_all)
-            last.callback(self._measure)
+            last.callback(self.client.fail_all)
+            last.callback(self.client.measure)
             last.callback(self._plane.close, linger_s=0.2)
             last.callback(self.host.close)
             self.host.loop.run(self.host.receive)
 
-    def _measure(self) -> None:
-        """Take the whole status of the rank, which other threads then read."""
-        self._asked_s = None
-        self._is_measured = True
-        self._counts = health.counts(self.host, self._leaked)
-        self._status = health.measure(self.host)
-
-    def _show_changes(self) -> None:
-        try:
-            if self._is_measured:
-                self._counts = health.counts(self.host, self._leaked)
-            else:
-                self._measure()
-        finally:
-            super()._show_changes()
-
     def _end(self) -> None:
         """Abort all requests, and begin to leave."""
-        contain = self.host.loop.contain
-        for pair, transfer in self._transfers.copy().items():
-            # The time is up. No Goodbye may follow, because the remaining rooms could still write.
-            if self.host.loop.stopped:
-                return
-            # The engine's commit may still be in the queue, behind this call.
-            if not transfer._is_committed:
-                contain(self.rank.abort, pair, "endpoint_closed")
-        contain(self.rank.drain)
+        # If the time is up, no Goodbye may follow, because the remaining rooms could still write.
+        if not self.client.abort_all():
+            return
+        self.host.loop.contain(self.rank.drain)
         self._leave(self.host.now + SETTLE_LIMIT_S)
 
     def _leave(self, until: float) -> None:

@@ -49,7 +49,7 @@ DEVICE_CHECK_S: Final = 0.002
 
 
 class Owner(Protocol):
-    """Declares what a transfer needs from its endpoint (``runtime.api.endpoint.Endpoint``)."""
+    """Declares what a transfer needs from its endpoint (``rank_client.RankClient``)."""
 
     node: str
     settings: Settings
@@ -98,6 +98,18 @@ class Owner(Protocol):
         """Log and count a request that the rank never saw."""
 
 
+class Admitter(Protocol):
+    """Declares the parts of an endpoint with which a transfer works."""
+
+    @property
+    def client(self) -> Owner:
+        """Return the keeper of its transfers."""
+
+    @property
+    def rank(self) -> Rank:
+        """Return its rank."""
+
+
 class Transfer(Handled):
     """Lets the engine follow and end one request's transfer on this rank.
 
@@ -144,8 +156,7 @@ class Transfer(Handled):
 
     def __init__(
         self,
-        endpoint: Owner,
-        rank: Rank,
+        endpoint: Admitter,
         rid: str | None,
         room: int,
         attempt: int | None,
@@ -155,7 +166,8 @@ class Transfer(Handled):
         self._kept = None
         self._loop = callbacks.loop_for(on_poll, on_pages_reusable)
         self.endpoint = endpoint
-        self._rank = rank  # Only the endpoint's thread may call its methods.
+        self._client = endpoint.client
+        self._rank = endpoint.rank  # Only the endpoint's thread may call its methods.
         self._rid = rid
         self.room = _as_int(room)
         self.is_counted = attempt is not None
@@ -179,7 +191,7 @@ class Transfer(Handled):
         self._on_reusable_once = threading.Lock()  # taken once, and never waited for
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
+        return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self._client.node}>"
 
     def __enter__(self) -> Self:
         return self
@@ -228,7 +240,7 @@ class Transfer(Handled):
         if shown.poll in ENDED:
             return f"{state} ({shown.cause})" if shown.cause else state
         text = f"{state}, and waits for {self._awaited(shown.poll)}"
-        problem = self.endpoint.last_problem(self._bootstrap)
+        problem = self._client.last_problem(self._bootstrap)
         return f"{text} ({problem})" if problem else text
 
     def _awaited(self, poll: KVPoll) -> str:
@@ -264,7 +276,7 @@ class Transfer(Handled):
     def _device_work(self, call: str, after: object) -> callbacks.DeviceWork | None:
         if after is None:
             return None
-        return callbacks.DeviceWork.of(call, after, self.endpoint.host.device_waiter)
+        return callbacks.DeviceWork.of(call, after, self._client.host.device_waiter)
 
     def _is_left_to_device(self) -> bool:
         """Return whether only the device could still be using the pages."""
@@ -298,7 +310,7 @@ class Transfer(Handled):
         missing.
         Raises TransferError in a callback, where it would deadlock.
         """
-        self.endpoint.refuse_own_thread("wait")
+        self._client.refuse_own_thread("wait")
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
         self._wait_for(lambda: self._shown.poll in wanted, timeout_s)
         return self._shown.poll
@@ -308,7 +320,7 @@ class Transfer(Handled):
 
         Returns False on a timeout. Raises TransferError in a callback, where it would deadlock.
         """
-        self.endpoint.refuse_own_thread("wait_pages_returned")
+        self._client.refuse_own_thread("wait_pages_returned")
         return self._wait_for(lambda: self.has_returned_pages, timeout_s)
 
     def wait_pages_reusable(self, timeout_s: float) -> bool:
@@ -317,7 +329,7 @@ class Transfer(Handled):
 
         Returns False on a timeout. Raises TransferError in a callback, where it would deadlock.
         """
-        self.endpoint.refuse_own_thread("wait_pages_reusable")
+        self._client.refuse_own_thread("wait_pages_reusable")
         end_s = clock.wall_s() + timeout_s
         self._wait_for(self._is_left_to_device, timeout_s)
         while not self.pages_reusable and clock.wall_s() < end_s:
@@ -412,11 +424,11 @@ class Transfer(Handled):
             self._is_released = True
             self._engine_has_released = True
         if not was_released:
-            self._call_rank(self.endpoint.finish)
+            self._call_rank(self._client.finish)
         elif self._was_refused:
             # The rank has never had this request, so only the callbacks are left to do.
-            self.endpoint.do(self._call_back_if_free)
-        if self.endpoint.is_closed and (self._was_refused or not self.endpoint.is_running()):
+            self._client.do(self._call_back_if_free)
+        if self._client.is_closed and (self._was_refused or not self._client.is_running()):
             # The endpoint's thread may never run those calls, so this thread calls back.
             self._call_back_if_free()
         if self._waiters:
@@ -428,12 +440,12 @@ class Transfer(Handled):
         A closing endpoint needs none. It may have been closed by a signal handler that interrupted
         the holder of the lock, so waiting for it could deadlock.
         """
-        return contextlib.nullcontext() if self.endpoint.is_closed else self._call_lock
+        return contextlib.nullcontext() if self._client.is_closed else self._call_lock
 
     def _call_rank(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Have the endpoint's thread call ``function(pair, *arguments)``."""
         # The queue must not keep the engine's handle alive, so it gets the endpoint's instance.
-        self.endpoint.do(self.endpoint.contained, self._kept or self, function, arguments)
+        self._client.do(self._client.contained, self._kept or self, function, arguments)
 
     def _take(
         self,
@@ -466,7 +478,7 @@ class Transfer(Handled):
             self._is_giving = False
             if self._shown.poll in ENDED:
                 # The endpoint's thread may have skipped the callbacks meanwhile.
-                self.endpoint.do(self._call_back_if_free)
+                self._client.do(self._call_back_if_free)
 
     def _may_give(self, what: str, pages: Sequence[int]) -> bool:
         """Return whether the transfer can still take pages. Raises TransferError for a misuse."""
@@ -474,7 +486,7 @@ class Transfer(Handled):
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
         if self._shown.poll == BOOTSTRAPPING:
             raise TransferError(f"{what}: {self.describe()}; wait until poll() is WaitingForInput")
-        count = self.endpoint.settings.layout.page_count
+        count = self._client.settings.layout.page_count
         if not are_below(pages, count):
             outside = next(page for page in pages if not 0 <= page < count)
             raise TransferError(f"{what}: page {outside} is outside the pool of {count} pages")
@@ -489,10 +501,10 @@ class Transfer(Handled):
         if self._was_dropped or sys.is_finalizing():
             return
         is_poll_due = self.on_poll is not None and not self._has_reported_end
-        if is_poll_due or self.endpoint.is_closed or not self.endpoint.is_running():
+        if is_poll_due or self._client.is_closed or not self._client.is_running():
             return
         self._was_dropped = True
-        self.endpoint.note_dropped(self)
+        self._client.note_dropped(self)
         text = (
             f"{self!r} was dropped without release(), and keeps its aux row and pages; "
             "use it in a `with` block"
@@ -516,11 +528,9 @@ class Transfer(Handled):
         self.show()
         with contextlib.suppress(TransferError):
             if self.given_up_as is None:  # else it was declined, which is no failure
-                self.endpoint.note_failure(cause, self.pair, self.rid)
+                self._client.note_failure(cause, self.pair, self.rid)
             if self.on_poll is not None:
-                self.endpoint.do(
-                    self._run_callback, self.on_poll, self._for_engine(), KVPoll.Failed
-                )
+                self._client.do(self._run_callback, self.on_poll, self._for_engine(), KVPoll.Failed)
 
     @property
     def pages_out(self) -> int:
@@ -587,7 +597,7 @@ class Transfer(Handled):
             self._run_callback(on_returned)
         if self.on_pages_reusable is None or not self._engine_has_released:
             return
-        if not shown.is_finished and self.endpoint.is_running():
+        if not shown.is_finished and self._client.is_running():
             return  # This is called again when the rank has carried out the release.
         is_first = self._on_reusable_once.acquire(blocking=False)
         if is_first:
@@ -599,7 +609,7 @@ class Transfer(Handled):
         else:
             # A device that has been busy for long is asked less and less often.
             pause_s = min(DEVICE_CHECK_S + waited_s / 8, 1.0)
-            self.endpoint.do_later(pause_s, self._call_back_when_reusable, waited_s + pause_s)
+            self._client.do_later(pause_s, self._call_back_when_reusable, waited_s + pause_s)
 
     def _run_callback(self, callback: Callable[..., object] | None, *arguments: Any) -> None:
         if callback is None:
@@ -612,8 +622,8 @@ class Transfer(Handled):
             self._note_callback_error()
 
     def _note_callback_error(self) -> None:
-        self.endpoint.callback_errors += 1
-        _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
+        self._client.callback_errors += 1
+        _log.exception("%s: a callback of %s failed", self._client.node, self.rid)
 
 
 def _as_int(number: Any) -> int:

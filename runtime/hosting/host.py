@@ -46,7 +46,6 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.reads import REVOKED
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
-from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import (
     HttpDetail,
     Lengths,
@@ -63,8 +62,7 @@ from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 
 if TYPE_CHECKING:
-    from kvpoll.runtime.hosting.live_watch import PresumedWrites
-    from kvpoll.spec.invariants import Watch
+    from kvpoll.runtime.hosting.live_watch import LiveWatch
 
 TICK_S: Final = 0.05
 """The invariant monitors check for overdue events at this interval."""
@@ -107,6 +105,7 @@ class Host:
     * allowed: the addresses that a decode rank may contact; by default all.
     * moment: logs an event for operators.
     * on_command: receives the commands of a test launcher.
+    * on_tick: is called each time the heartbeats are checked.
     * stream, watch: the trace events, and the invariant monitors that check them.
 
     Raises BadInput if the transport cannot start.
@@ -130,8 +129,9 @@ class Host:
         allowed: AllowedPrefills | None = None,
         moment: Callable[..., None] = lambda event, **fields: None,
         on_command: Callable[[Envelope, wire.Command], None] = lambda envelope, command: None,
+        on_tick: Callable[[], None] = lambda: None,
         stream: Stream | None = None,
-        watch: Watch | None = None,
+        watch: LiveWatch | None = None,
     ) -> None:
         self.protocol = protocol
         self.profile = profile
@@ -152,14 +152,13 @@ class Host:
         self.wants = self.stream.wants
         self.log = moment
         self.marks: dict[str, int] = {}
-        self.presumed: PresumedWrites | None = None
         self._watch = watch
         self._reasons = FailureReasons()
         self.why = self._reasons.why
         self.explain = self._reasons.explain
 
         self.on_command = on_command
-        self.on_tick: Callable[[], None] = lambda: None
+        self._on_tick = on_tick
         self.fit_listeners: list[Callable[[str, str | None], None]] = []
         self.refusals = Outages(engines_min=1)
         self._sender = ""  # The peer whose message the rank is handling.
@@ -208,8 +207,9 @@ class Host:
     ) -> None:
         """Create the parts that report to the rank."""
         self._received = wire_types(self.rank.MESSAGES)
-        if isinstance(self.rank, Sender):
-            self.writes.rank = self.rank
+        self.presumed = None
+        if self._watch is not None and isinstance(self.rank, Receiver):
+            self.presumed = self._watch.presumed(self.rank)
         self._liveness = Liveness(self.loop, self.rank.peers)
         if self.capabilities.agents is not None:
             self.capabilities.agents.liveness = self._liveness
@@ -217,10 +217,15 @@ class Host:
         self._gate = ReleaseGate(self.rank, self.loop, self._unanswered)
         self.releases = self._gate.releases
         self.peer_watch: PeerWatch = PeerWatch(
-            self.rank, self.profile, self.loop, self.releases, is_decode=self.info is None
+            self.rank,
+            self.profile,
+            self.loop,
+            self.releases,
+            is_decode=self.info is None,
+            # A lost peer's rooms can keep it watched for minutes, so the transport leaves earlier.
+            on_lost=self.writes.forget,
         )
-        # A lost peer's rooms can keep it watched for minutes, so the transport disconnects earlier.
-        self.peer_watch.on_lost = self.writes.forget
+        self.plane.on_hang_up = self.peer_watch.connection_closed
         if self.info is not None:
             self.info = self._guard.registration(self.info)
         self.lookups = Lookups(
@@ -245,7 +250,6 @@ class Host:
 
     def start(self) -> None:
         """Start registration, heartbeats and health checks."""
-        self.plane.on_hang_up = self.peer_watch.connection_closed
         self._guard.serve(self.rank)
         self._tick()
         self.lookups.start()
@@ -530,7 +534,7 @@ class Host:
         due_s = self.now + TICK_S * self.loop.speed
         try:
             next_heartbeat_s = self.peer_watch.heartbeats.tick(self.now)
-            self.on_tick()
+            self._on_tick()
             now_s = self.now
             if self._watch is None:
                 due_s = next_heartbeat_s

@@ -40,7 +40,13 @@ class PeerWatch:
     """
 
     def __init__(
-        self, rank: Rank, profile: Profile, loop: Loop, releases: Releases, is_decode: bool
+        self,
+        rank: Rank,
+        profile: Profile,
+        loop: Loop,
+        releases: Releases,
+        is_decode: bool,
+        on_lost: Callable[[str, int], None],
     ) -> None:
         self._rank = rank
         self._profile = profile
@@ -53,7 +59,7 @@ class PeerWatch:
         self.watched: dict[PeerInstance, str] = {}
         self.releases: dict[str, str | None] = {}
         self.unsent: set[PeerInstance] = set()
-        self.on_lost: Callable[[str, int], None] = lambda name, epoch: None
+        self.on_lost = on_lost
         self.heartbeats = Heartbeats(
             profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed
         )

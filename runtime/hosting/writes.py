@@ -36,6 +36,7 @@ from kvpoll.statemachine.prefill.aux_rows import RowWrite
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Host, Writer
 from kvpoll.statemachine.ranks.messages import Destination
+from kvpoll.statemachine.ranks.rank import Rank
 
 Pair = tuple[int, int]
 POLL_RETRY_S: Final = 0.5
@@ -54,6 +55,7 @@ class WriteHost(Host, Protocol):
 
     node: str
     loop: Loop
+    rank: Rank
 
 
 class Reach(NamedTuple):
@@ -106,9 +108,6 @@ class Writes:
     _failed_to: the unsettled writes by decode instance.
     """
 
-    rank: Sender
-    """The sender that owns these writes; unset on decode."""
-
     def __init__(
         self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False
     ) -> None:
@@ -157,9 +156,8 @@ class Writes:
     @property
     def waiting(self) -> int:
         """Count the writes that the rank holds back until they get an aux row."""
-        if not hasattr(self, "rank"):  # A decode rank posts no writes.
-            return 0
-        return self.rank.rows.waiting_count
+        rank = self.host.rank
+        return rank.rows.waiting_count if isinstance(rank, Sender) else 0
 
     def problem(self, destination: Destination) -> str | None:
         """Return why this rank cannot write to a destination's memory, or None. It
@@ -265,7 +263,7 @@ class Writes:
         serial = self._serial
         host = self.host
         targets = destination.pages[first : first + len(pages)]
-        row = writer.row if isinstance(writer, RowWrite) else None
+        row_write = writer if isinstance(writer, RowWrite) else None
         if host.wants(WritePosted):
             posted = WritePosted(
                 t=host.now,
@@ -285,14 +283,16 @@ class Writes:
             pages_sent = first + len(pages)
             if destination.spans:
                 pages_sent = sum(span.pages for span in destination.spans if span)
-            peer, ranges = self._ranges(own, destination, pages, targets, row, pages_sent, aux)
+            peer, ranges = self._ranges(
+                own, destination, pages, targets, row_write, pages_sent, aux
+            )
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
         except Exception as error:
             is_expected = isinstance(error, BadInput | TransportError | ValueError | LookupError)
             if not is_expected:
                 if ranges is not None:
                     # The transport may have begun the write, so its pages must stay held.
-                    host.loop.soon(self.rank.abort, own.pair, "internal_error")
+                    host.loop.soon(host.rank.abort, own.pair, "internal_error")
                     raise
                 host.loop.note(error)
             text = "%s: write %d to %s cannot be posted: %s"
@@ -388,7 +388,7 @@ class Writes:
         destination: Destination,
         pages: Pages,
         targets: Pages,
-        row: int | None,
+        row_write: RowWrite | None,
         sent: int,
         aux: AuxRow | Offer | None,
     ) -> tuple[Any, Any]:
@@ -396,7 +396,7 @@ class Writes:
 
         Returns the connection and the plan, whose types depend on the transport.
 
-        row: this rank's aux row, if the write has one.
+        row_write: holds this rank's aux row, if the write has one.
         sent: how many pages the prompt has with this write, which the aux row records.
         """
         reach: Reach = destination.memory
@@ -405,7 +405,7 @@ class Writes:
         if self.can.plans == "grids":
             plan = partial(plan, may_list=False)
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
-        if row is None or destination.row is None:
+        if row_write is None or destination.row is None:
             return peer, plan(pages, targets)
 
         data = aux or _EMPTY_ROW
@@ -422,11 +422,11 @@ class Writes:
             prompt_tokens=data.prompt_tokens,
             cached_tokens=data.cached_tokens,
             pages=sent,
-            writer=self.rank.unique_index,
+            writer=row_write.unique_index,
             payload=data.payload,
         )
-        self.pool.put_row(row, pack(filled, copier.row_bytes - len(trailer)) + trailer)
-        return peer, plan(pages, targets, (row, destination.row))
+        self.pool.put_row(row_write.row, pack(filled, copier.row_bytes - len(trailer)) + trailer)
+        return peer, plan(pages, targets, (row_write.row, destination.row))
 
     # -- outcomes
 
@@ -452,7 +452,7 @@ class Writes:
             except Exception as error:  # the other writes must still be polled
                 self._poll_again.append(handle)
                 self.host.loop.note(error)
-                self.host.loop.soon(self.rank.abort, write.own.pair, "internal_error")
+                self.host.loop.soon(self.host.rank.abort, write.own.pair, "internal_error")
         if self._poll_again and not self._is_retrying:  # such a write may never change again
             self._is_retrying = True
             self.host.loop.after(POLL_RETRY_S, self._retry_polls)

@@ -71,7 +71,8 @@ def test_both_sides_can_go_on_in_the_step_in_which_their_requests_arrive(sides, 
         each.transfer.publish([each.room])
     until(lambda: {1, 2} <= prefill.endpoint.rank.rooms.keys())
     senders = [Sender(prefill, address, room) for room in (1, 2, 3, 4)]
-    with mock.patch.object(prefill.endpoint, "do_later", wraps=prefill.endpoint.do_later) as waits:
+    client = prefill.endpoint.client
+    with mock.patch.object(client, "do_later", wraps=client.do_later) as waits:
         for _ in range(2):
             assert [each.poll() for each in senders] == [KVPoll.WaitingForInput] * 2 + [
                 KVPoll.Bootstrapping
@@ -95,7 +96,7 @@ def test_a_blocked_thread_is_awaited_once_and_again_when_it_has_answered(sides, 
     monkeypatch.setattr(openings, "LIMIT_S", 2 * LIMIT_S)
     assert first_poll(2) == KVPoll.Bootstrapping
     may_go_on.set()
-    decode.endpoint.do_later(0, (has_answered := threading.Event()).set)
+    decode.endpoint.client.do_later(0, (has_answered := threading.Event()).set)
     assert has_answered.wait(LIMIT_S) and first_poll(3) == KVPoll.WaitingForInput
     for each in receivers:
         each.abort()

@@ -50,6 +50,7 @@ class Stage:
             now=0.0,
             node="P0",
             loop=loop,
+            rank=None,
             wants=lambda kind: False,
             explain=lambda own, reason: None,
         )

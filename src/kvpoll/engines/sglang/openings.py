@@ -38,6 +38,6 @@ class Openings:
             # The thread has not answered an earlier call. It must not slow down every step.
             return
         # A timer runs only after the earlier changes have become visible to ``poll``.
-        self._endpoint.do_later(0.0, self._ping_in_flight.release)
+        self._endpoint.client.do_later(0.0, self._ping_in_flight.release)
         if self._ping_in_flight.acquire(timeout=LIMIT_S):
             self._ping_in_flight.release()

@@ -362,7 +362,7 @@ class PrefillWorker(Worker[PrefillTransfer]):
 
     @contained()
     def _limit_wait(self, rid: str) -> None:
-        self.endpoint.do_later(rust_frontend.UNASKED_S, self._decline_if_unasked, rid)
+        self.endpoint.client.do_later(rust_frontend.UNASKED_S, self._decline_if_unasked, rid)
 
     @contained()
     def _decline_if_unasked(self, rid: str) -> None:

@@ -9,15 +9,17 @@ import logging
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from random import Random
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from kvpoll.harness.cluster.channel import Command, decode_command
 from kvpoll.harness.cluster.config import RankConfig
 from kvpoll.runtime.api.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
+from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings
+from kvpoll.runtime.api.side_clients import DecodeClient, PrefillClient
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.control.messages import Envelope, Message
+from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import protocol as spec
 from kvpoll.spec.source import BadInput
@@ -62,6 +64,41 @@ def request_of(transfer: Transfer) -> Pair:
     return int(room), int(attempt)
 
 
+class _ObservedClient(RankClient):
+    """Passes a rank's further events on to an ``Observer``."""
+
+    def __init__(self, observer: Observer, *arguments: Any) -> None:
+        self.observer = observer
+        super().__init__(*arguments)
+        # The engine's allocator traces the pages, so the client must not trace them again.
+        self._page_trace = None
+
+    def _choose_pair(self, transfer: Transfer) -> Pair:
+        pair = super()._choose_pair(transfer)
+        if not transfer.is_counted:
+            # The rank has numbered the attempt itself, so the trace must link it to the router's.
+            incarnation = Incarnation(*pair, self.epoch)
+            self.host.emit(Assigned(self.host.now, self.node, incarnation, request_of(transfer)))
+        return pair
+
+    def committed(self, entry: Entry) -> None:
+        self.observer.committed(entry, request_of(self._transfers[entry.incarnation.pair]))
+
+    def setup_finished(self, entry: Entry) -> None:
+        self.observer.setup_finished(entry)
+
+    def health_changed(self) -> None:
+        self.observer.health_changed()
+
+
+class _PrefillClient(_ObservedClient, PrefillClient):
+    """The client of a prefill rank."""
+
+
+class _DecodeClient(_ObservedClient, DecodeClient):
+    """The client of a decode rank."""
+
+
 class ClusterEndpoint(Endpoint):
     """Runs only posted calls until ``Command.BEGIN``, and then sets ``has_begun``."""
 
@@ -81,11 +118,16 @@ class ClusterEndpoint(Endpoint):
     def _make_loop(self) -> Loop:
         return Loop(self._plane, self.config.origin, self.config.speed)
 
+    def _seed(self) -> str:
+        return self.config.plan.seed
+
+    def _make_client(self, make_host: Callable[..., Host]) -> RankClient:
+        client_class = _PrefillClient if self.config.is_prefill else _DecodeClient
+        arguments = self.settings, self._rank_config(), self._thread, self.metrics, make_host
+        return client_class(self.observer, *arguments)
+
     def _start(self) -> None:
         """Put off the real start, which ``_run`` makes once the launcher has sent BEGIN."""
-        # The engine's allocator traces the pages, so the endpoint must not trace them again.
-        self._page_trace = None
-        self.host.rng = Random(f"{self.config.plan.seed}/{self.node}/{self.epoch}")
 
     def _run(self) -> None:
         host = self.host
@@ -113,27 +155,10 @@ class ClusterEndpoint(Endpoint):
                     early.append((envelope, message))
         return early
 
-    def _choose_pair(self, transfer: Transfer) -> Pair:
-        pair = super()._choose_pair(transfer)
-        if not transfer.is_counted:
-            # The rank has numbered the attempt itself, so the trace must link it to the router's.
-            incarnation = Incarnation(*pair, self.epoch)
-            self.host.emit(Assigned(self.host.now, self.node, incarnation, request_of(transfer)))
-        return pair
-
-    def committed(self, entry: Entry) -> None:
-        self.observer.committed(entry, request_of(self._transfers[entry.incarnation.pair]))
-
-    def setup_finished(self, entry: Entry) -> None:
-        self.observer.setup_finished(entry)
-
-    def health_changed(self) -> None:
-        self.observer.health_changed()
-
     def read(self, function: Callable[[], ResultT]) -> ResultT | None:
         """Call a function in the endpoint's thread. Return None if that thread does not answer."""
         results: list[ResultT] = []
-        self._catch_up(READ_LIMIT_S, lambda: results.append(function()))
+        self.client.catch_up(READ_LIMIT_S, lambda: results.append(function()))
         return results[0] if results else None
 
     def wait_for_posted_calls(self) -> None:

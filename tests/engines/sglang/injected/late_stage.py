@@ -23,8 +23,8 @@ def admit_late(self: RankClient, transfer: Any, *rest: Any) -> None:
 
 
 def post_or_fail(self: Writes, writer: Any, own: Any, *rest: Any) -> None:
-    if self.rank.config.pp and own.room in BROKEN:
-        self.rank.fail(own, "transfer_error", "refused by the test")
+    if self.host.rank.config.pp and own.room in BROKEN:
+        self.host.rank.fail(own, "transfer_error", "refused by the test")
     post(self, writer, own, *rest)
 
 

@@ -143,7 +143,7 @@ def test_close_ends_a_call_to_a_server_that_hangs() -> None:
 def test_nothing_is_admitted_while_the_endpoint_closes() -> None:
     """A request that came between the look and the entry was Bootstrapping for ever."""
     endpoint = DecodeEndpoint(Settings(LAYOUT))
-    endpoint._arriving = Interrupted(endpoint.close)
+    endpoint.client._arriving = Interrupted(endpoint.close)
     assert endpoint.admit(1, "127.0.0.1:9").failure == "endpoint_closed"
     assert not endpoint.transfers
 
@@ -277,7 +277,7 @@ def test_a_request_that_reaches_the_rank_after_close_began_fails_as_closed() -> 
         endpoint.do(may_go_on.wait, LIMIT_S)
         endpoint.do(endpoint.rank.drain)  # as close does, here between admit's check and its turn
         transfer = endpoint.admit(1, "127.0.0.1:9")
-        endpoint.is_closed = True
+        endpoint.client.is_closed = True
         may_go_on.set()
         transfer.wait(timeout_s=LIMIT_S)
         assert transfer.failure == "endpoint_closed"

@@ -17,7 +17,9 @@ def test_an_abort_that_a_commit_overtakes_frees_no_pages(monkeypatch):
                 # This runs inside abort. It stands for a thread that commits at that moment,
                 # and loses the CPU just before it tells the rank.
                 with monkeypatch.context() as patch:
-                    patch.setattr(stage.decode, "do", lambda *call: delayed_calls.append(call))
+                    patch.setattr(
+                        stage.decode.client, "do", lambda *call: delayed_calls.append(call)
+                    )
                     target.commit()
                 return ""
 

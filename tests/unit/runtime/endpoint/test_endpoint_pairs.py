@@ -61,7 +61,7 @@ def test_prefill_takes_the_attempt_that_decode_has_announced() -> None:
 def test_a_pair_stays_and_the_request_succeeds_when_the_rank_counts_otherwise() -> None:
     """As when the room's number expires during ``admit``."""
     with Stage() as stage:
-        stage.decode._upcoming[8] = 3
+        stage.decode.client._upcoming[8] = 3
         source, target = stage.ready(room=8)
         source.send([0, 1], last=True, first_token=9)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and target.pending.pair == (8, 0)
@@ -76,9 +76,9 @@ def test_the_published_attempts_are_forgotten_with_the_room() -> None:
     with Stage(numbers={"tombstone_timeout_s": 0.1, "decode_tombstone_timeout_s": 0.05}) as stage:
         stage.served(room=8)
         until(
-            lambda: not stage.prefill._upcoming and not stage.decode.rank.rooms,
+            lambda: not stage.prefill.client._upcoming and not stage.decode.rank.rooms,
             "the end of the tombstones",
         )
-        assert stage.decode._upcoming == {8: 1}
+        assert stage.decode.client._upcoming == {8: 1}
         stage.decode.do(stage.decode.rank.numbers.expire, float("inf"))
-        until(lambda: not stage.decode._upcoming, "the expiry")
+        until(lambda: not stage.decode.client._upcoming, "the expiry")

@@ -394,13 +394,13 @@ def test_it_finds_an_attempt_that_is_chosen_in_the_engines_thread(
     """Metadata that arrives between the choice and the opening of the room fails a
     healthy request.
     """
-    choose, post = RankClient._choose_pair, RankClient._open
+    choose, post = RankClient._choose_pair, RankClient.open
 
     def choose_and_post(own: RankClient, end: Transfer, *rest: Any) -> Transfer:
         end.pending.pair = choose(own, end)
         return post(own, end, *rest)
 
-    monkeypatch.setattr(RankClient, "_open", choose_and_post)
+    monkeypatch.setattr(RankClient, "open", choose_and_post)
     monkeypatch.setattr(RankClient, "_choose_pair", lambda own, end: end.pending.pair)
     assert "calls pair_of" in first_run_with("has failed on prefill: room_in_use").trespasses
 
@@ -421,5 +421,5 @@ def test_it_finds_pages_that_are_free_before_the_poll_has_ended(
 
 
 def test_it_finds_a_status_that_is_measured_by_the_caller(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RankClient, "_catch_up", lambda own, limit_s, then=lambda: None: then())
+    monkeypatch.setattr(RankClient, "catch_up", lambda own, limit_s, then=lambda: None: then())
     assert {"reads rooms", "calls is_drained"} <= Run(0).trespasses

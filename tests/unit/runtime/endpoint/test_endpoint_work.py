@@ -283,6 +283,6 @@ def test_a_repair_sends_only_the_outcome_that_is_awaited():
 def test_health_and_metrics_do_not_wait_for_the_protocol_thread(monkeypatch):
     with loaded(0) as pair, monkeypatch.context() as patch:
         pair.quarantine()
-        patch.setattr(pair.decode, "_catch_up", lambda *given: pytest.fail("it waits"))
+        patch.setattr(pair.decode.client, "catch_up", lambda *given: pytest.fail("it waits"))
         assert pair.decode.health()["quarantined_pages"] == 1
         assert b'kvpoll_pages_quarantined{node="D"} 1.0' in pair.decode.metrics.text()

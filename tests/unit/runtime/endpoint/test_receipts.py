@@ -300,7 +300,7 @@ def test_an_exception_in_a_chunk_that_waited_for_the_device_fails_its_request(mo
 
 def test_an_exception_while_decode_clears_its_aux_row_loses_no_page(monkeypatch):
     with Stage(transport="tcp") as stage:
-        monkeypatch.setattr(stage.decode, "clear_row", lambda row: 1 / 0)
+        monkeypatch.setattr(stage.decode.client, "clear_row", lambda row: 1 / 0)
         source, target = stage.admit()
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([0, 1])

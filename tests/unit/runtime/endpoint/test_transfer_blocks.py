@@ -148,7 +148,7 @@ def test_on_pages_reusable_comes_once_for_a_refused_transfer_and_after_close() -
         idle = stage.decode.admit(99, stage.address, on_pages_reusable=freed.append)
         # no acknowledgement: the published pages stay held
         stage.prefill.do(stage.prefill.host.loop.stop)
-        until(lambda: not stage.prefill.is_running(), "prefill's end")
+        until(lambda: not stage.prefill.client.is_running(), "prefill's end")
     late = stage.decode.admit(100, stage.address, on_pages_reusable=freed.append)
     for transfer in (idle, late, holding) * 2:
         transfer.release()
