@@ -1,4 +1,4 @@
-"""runtime/transports/README.md names only functions that exist, and every thread of a transport."""
+"""The runtime's READMEs name only functions that exist, and every thread of a transport."""
 
 import functools
 import posixpath
@@ -6,20 +6,24 @@ import re
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 from kvpoll.runtime import transports
 
 FOLDER = Path(transports.__file__).parent
 PAGE = (FOLDER / "README.md").read_text(encoding="utf-8")
 
 
-def test_the_functions_that_the_page_names_exist() -> None:
+@pytest.mark.parametrize(("folder", "count_min"), [(".", 40), ("..", 10)])
+def test_the_functions_that_a_page_names_exist(folder: str, count_min: int) -> None:
+    page = (FOLDER / folder / "README.md").read_text(encoding="utf-8")
     functions = []
-    for file, names in re.findall(r"`([\w./]+)\.py`((?:,? `[\w.]+`)+)", PAGE):
-        path = posixpath.normpath(f"kvpoll/runtime/transports/{file}")
+    for file, names in re.findall(r"`([\w./]+)\.py`((?:,? `[\w.]+`)+)", page):
+        path = posixpath.normpath(f"kvpoll/runtime/transports/{folder}/{file}")
         module = import_module(path.replace("/", "."))
         for name in re.findall(r"[\w.]+", names):
             functions.append(functools.reduce(getattr, name.split("."), module))
-    assert len(functions) > 40 and all(map(callable, functions))
+    assert len(functions) > count_min and all(map(callable, functions))
 
 
 def test_the_page_names_every_thread() -> None:
