@@ -115,7 +115,8 @@ class Layout:
     * widened_to: leave it 0. A peer of 0.9.0 reports the size of its default rows in it.
 
     Settings that must match between prefill and decode, each compared only if both sides give it:
-    * model, weights: human-readable descriptions.
+    * model, weights: human-readable descriptions. A decode that gives ``weights`` refuses a prefill
+      that gives none.
     * traits: further settings, as (name, value).
     * per_rank_traits: the names of the traits that describe one TP rank. They are compared only at
       equal TP sizes.

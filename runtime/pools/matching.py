@@ -41,6 +41,11 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
     """
     if prefill.stamped and decode.stamped:
         prefill = _without_weights(prefill, prefill.stamped)
+    elif decode.weights and not prefill.weights:
+        return (
+            f"weights of the model cannot be compared: decode has {decode.weights}, and prefill "
+            "names none; give both layouts weights=weights_digest(model_folder)"
+        )
     problem = _differing_trait(prefill, decode) or unmatched(prefill.outline, decode.outline, False)
     if problem is not None:
         return problem

@@ -69,12 +69,23 @@ def test_sound_entries_get_no_warning(caplog):
         ({}, {"layout": replace(LAYOUT, heads=2 * LAYOUT.heads)}, "heads"),
         ({}, {"layout": replace(LAYOUT, head_dim=2 * LAYOUT.head_dim)}, "head"),
         ({"layout": with_weights("old")}, {"layout": with_weights("new")}, "weights"),
+        ({}, {"layout": with_weights("new")}, "prefill names none"),
         ({}, {"transport": "tcp", "options": {}}, "transport"),
         pytest.param(
             {}, {"secret": b"x" * 32}, "rejects this rank's secret", marks=pytest.mark.slow
         ),
     ],
-    ids=["name", "network", "layers", "heads", "head size", "weights", "transport", "secret"],
+    ids=[
+        "name",
+        "network",
+        "layers",
+        "heads",
+        "head size",
+        "weights",
+        "no weights",
+        "transport",
+        "secret",
+    ],
 )
 def test_check_names_what_a_request_fails_for(prefill, decode, text):
     with Stage(prefill=prefill, decode=decode, numbers=SOON) as stage:
