@@ -223,7 +223,7 @@ class Run:
             succeeded=cluster.router.succeeded,
             causes=dict(cluster.router.causes),
             ttft_s=cluster.router.ttft_s,
-            events=world.scheduled_events(),
+            events=world.env.scheduled_count(),
             simulated_s=world.now,
             wall_s=time.perf_counter() - began,
             digest=recorder.digest if recorder is not None else None,
@@ -473,14 +473,14 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
     aftermath_s = min(quiet_s, remembered_s(world.profile) + world.bounds.stall_s)
     while True:
         renewals = world.marks.get("deadline_renewed")
-        generates_until_s = world.last_due_s(GENERATING)
+        generates_until_s = world.env.last_due_s(GENERATING)
         advance(world.now + quiet_s)
-        is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
+        is_busy = max(generates_until_s, world.env.last_due_s(GENERATING)) > world.now - quiet_s / 2
         if world.last_effect_s > world.now - aftermath_s:
             _await_effect(world, world.last_effect_s, advance)
         elif world.marks.get("deadline_renewed") == renewals and not is_busy:
             break
-    has_periodic_call = world.last_due_s(REPEATERS) > world.now
+    has_periodic_call = world.env.last_due_s(REPEATERS) > world.now
     if has_periodic_call and not world.topology.counts_attempts:
         advance(world.now + expiry_s(world.profile))
 

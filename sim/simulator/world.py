@@ -8,18 +8,18 @@ byte-identical.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Sequence
-from heapq import heappop, heappush
+from collections.abc import Callable, Sequence
+from heapq import heappush
 from random import Random
 from typing import Any, ClassVar, Final
 from typing import Protocol as Interface
 
-import simpy
 from simpy.events import NORMAL
 
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulator.clock import SOON_S, Clock
 from kvpoll.sim.simulator.network import Network
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.protocol import Profile, Protocol
@@ -80,65 +80,8 @@ class Nodes(Interface):
         """Reset the connections of an engine that has died."""
 
 
-SOON_S: Final = 0.5
-"""Calls with a shorter delay go into a heap of their own. It stays small, so it takes few
-comparisons.
-"""
-
-
 EFFECT_MAX_S: Final = 86_400.0
 """A run waits at most this long for what a fault has put off."""
-
-CALL_LENGTH: Final = 5
-"""A call's entry in the heap has this length. SimPy's own entries are shorter."""
-
-
-class Clock(simpy.Environment):
-    """Extends SimPy's environment with plain calls, because nearly nothing is awaited.
-
-    ``World.after`` pushes a call as (time, priority, order, function, arguments). Calls with a
-    short delay go into a second heap, ``soon``. The earlier of the two heads runs next.
-    The queue and its counter are private to SimPy, so pyproject.toml bounds its version.
-    """
-
-    _queue: list[Any]
-
-    def __init__(self, world: World) -> None:
-        super().__init__()
-        self._world = world
-        self.soon: list[Any] = []
-
-    def step(self) -> None:
-        """Run all calls before SimPy's next event, and that event.
-
-        Invariants' deadlines are checked before each.
-        """
-        world = self._world
-        queue = self._queue
-        soon = self.soon
-        watch = world.watch
-        while soon or queue:
-            # Comparing the times first is faster than comparing whole entries, and mostly decides.
-            if soon and (not queue or soon[0][0] < queue[0][0] or soon[0] < queue[0]):
-                now, _, _, function, arguments = heappop(soon)
-            elif len(queue[0]) == CALL_LENGTH:
-                now, _, _, function, arguments = heappop(queue)
-            else:  # SimPy runs its own events below.
-                now = queue[0][0]
-                world.now = now
-                watch.advance(now)
-                break
-            world.now = now
-            if now > watch.due:
-                watch.advance(now)
-            function(*arguments)
-        super().step()
-
-    def run_due_calls(self) -> None:
-        """Run the calls without a delay, and those that they schedule, while no time passes."""
-        while self.soon and self.soon[0][0] <= self._world.now:
-            _, _, _, function, arguments = heappop(self.soon)
-            function(*arguments)
 
 
 class World(Simulated):
@@ -166,9 +109,9 @@ class World(Simulated):
         check: bool = True,
     ) -> None:
         self.env = Clock(self)
-        self._calls = self.env._queue
+        self._late = self.env.late
         self._soon = self.env.soon
-        self._order = self.env._eid
+        self._order = self.env.order
         self.now: float = self.env.now
         self.protocol = protocol
         self.profile = profile
@@ -204,7 +147,7 @@ class World(Simulated):
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
         """Schedule a call. Calls that are due together run in the order of their scheduling."""
         call = (self.now + delay_s, NORMAL, next(self._order), function, arguments)
-        heappush(self._soon if delay_s < SOON_S else self._calls, call)
+        heappush(self._soon if delay_s < SOON_S else self._late, call)
 
     later = after
     forget_after = after
@@ -301,21 +244,6 @@ class World(Simulated):
         )
 
     # -- reporting
-
-    def scheduled_events(self) -> int:
-        """Count the calls and events that this run has scheduled."""
-        # SimPy's counter reveals its value only in its repr.
-        return int(repr(self._order).removeprefix("count(").removesuffix(")"))
-
-    def last_due_s(self, functions: Container[Callable[..., object]]) -> float:
-        """Return when the last pending call of one of these unbound methods is due, or -inf."""
-        latest_s = -math.inf
-        for entry in (*self._calls, *self._soon):
-            if len(entry) == CALL_LENGTH:
-                due_s, _, _, method, _ = entry
-                if getattr(method, "__func__", None) in functions:
-                    latest_s = max(latest_s, float(due_s))
-        return latest_s
 
     def mark(self, node: str, mark: str) -> None:
         """Count a mark that a scenario may expect.

@@ -56,9 +56,9 @@ class Stage:
 
     def cost(self, seconds: float) -> int:
         """How many events the next ``seconds`` cost, apart from the one that ends them."""
-        before = self.world.scheduled_events()
+        before = self.world.env.scheduled_count()
         self.until(self.world.now + seconds)
-        return self.world.scheduled_events() - before - ENDING
+        return self.world.env.scheduled_count() - before - ENDING
 
     def of(self, event_type: type[Any], /, **fields: Any) -> list[Any]:
         """Events of one type whose fields have these values."""

@@ -12,7 +12,7 @@ from unittest import mock
 
 from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.simulator.injector import Injector
-from kvpoll.sim.simulator.world import CALL_LENGTH, World
+from kvpoll.sim.simulator.world import World
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
 from support.scripted import recounts
@@ -272,7 +272,7 @@ def _trace_problems(cluster: ScriptedCluster, events: list) -> Iterator[str]:
 def _idle_problems(cluster: ScriptedCluster) -> Iterator[str]:
     """Long after the last request nothing runs, and all tables are empty."""
     clock = cluster.world.env
-    if clock.soon or any(len(entry) == CALL_LENGTH for entry in clock._queue):
+    if any(function for _, _, _, function, _ in (*clock.soon, *clock.late)):
         yield "a timer is still running on an idle cluster"
     for engine in cluster.engines():
         for worker in engine.workers.values():

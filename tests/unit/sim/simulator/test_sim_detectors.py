@@ -45,10 +45,10 @@ def test_a_healthy_peer_costs_no_events(watched: Watched) -> None:
 
 
 def test_a_disturbance_that_was_nothing_costs_one_probe(watched: Watched) -> None:
-    before = watched.stage.world.scheduled_events()
+    before = watched.stage.world.env.scheduled_count()
     watched.detector.disturb()
     watched.detector.disturb()
-    assert watched.stage.world.scheduled_events() == before + 1
+    assert watched.stage.world.env.scheduled_count() == before + 1
     assert watched.stage.cost(10_000) == 0
     assert watched.peer.state.state == "Alive"
 

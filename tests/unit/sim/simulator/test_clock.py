@@ -1,14 +1,15 @@
-"""``World`` pushes calls into SimPy's private queue. Run this before allowing a newer SimPy."""
+"""The clock runs plain calls between the events of SimPy."""
 
 import pytest
 
 from kvpoll.sim.inputs.topology import Topology
-from kvpoll.sim.simulator.world import SOON_S, World
+from kvpoll.sim.simulator.clock import SOON_S
+from kvpoll.sim.simulator.world import World
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Stream
 
 
-@pytest.mark.parametrize("delay_s", [SOON_S / 2, SOON_S * 2], ids=["own-heap", "simpy-heap"])
+@pytest.mark.parametrize("delay_s", [SOON_S / 2, SOON_S * 2], ids=["soon", "late"])
 def test_calls_and_simpy_events_run_by_time_and_then_in_the_order_of_scheduling(delay_s):
     world = World(load(), load().profile("reference"), Topology(), 0, Stream(), check=False)
     ran = []
