@@ -160,6 +160,12 @@ class Abort(_OfRoom, frozen=True, tag=2):
     cause: Cause = None
 
 
+class NumberedAbort(Abort, frozen=True, tag=14):
+    """The ``Abort`` that follows ``NumberedMetadata``, with the number of those pages."""
+
+    publication: Count = 0
+
+
 class Status(_OfRoom, frozen=True, tag=3):
     """Prefill to decode: how this rank's part of the room ended. index: the prefill rank's unique
     rank.
@@ -332,6 +338,7 @@ Message = (
     | AskingMetadata
     | NumberedMetadata
     | Abort
+    | NumberedAbort
     | Status
     | StatusWithReceipt
     | AbortAck

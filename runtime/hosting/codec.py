@@ -143,9 +143,10 @@ class Codec:
             )
         if isinstance(message, Abort):
             cause = message.cause and self._reasons.why(message.sender.pair, message.cause)
-            return wire.Abort(
-                incarnation=message.addressed, index=message.bit, owner=message.sender, cause=cause
-            )
+            fields = (message.addressed, message.bit, message.sender, cause)
+            if message.publication:
+                return wire.NumberedAbort(*fields, publication=message.publication)
+            return wire.Abort(*fields)
         if isinstance(message, AbortAck):
             return wire.AbortAck(message.addressed, message.bit)
         if isinstance(message, Goodbye):
@@ -295,6 +296,7 @@ class Codec:
                     sender=_sender(message.owner, epoch),
                     cause=cause,
                     reason=reason,
+                    publication=message.publication if type(message) is wire.NumberedAbort else 0,
                 )
             case wire.AbortAck():
                 if self._presumed is not None:

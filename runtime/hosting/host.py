@@ -390,6 +390,8 @@ class Host:
             kind = wire.Metadata
         elif kind is wire.StatusWithReceipt:
             kind = wire.Status
+        elif kind is wire.NumberedAbort:
+            kind = wire.Abort
         elif kind is wire.PublishedKeepAlive:
             kind = wire.KeepAlive
         elif kind is wire.Ping:

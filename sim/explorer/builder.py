@@ -39,6 +39,7 @@ from kvpoll.sim.explorer.system import (
 )
 from kvpoll.sim.inputs.order import LINK_RESTORED, OrderStep, PendingCall
 from kvpoll.sim.inputs.topology import Topology
+from kvpoll.sim.simulator.network import crosses_sides
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
@@ -172,6 +173,7 @@ class MoveBuilder:
                 act=act,
                 optional=optional,
                 delivers=delivers,
+                crosses_sides=delivers and crosses_sides(*self.channels[last_cell]),
                 retries_again=waits == "again",
                 ends_outage=ends_outage,
                 may_be_endless=waits == "again" and self.has_endless_retries,

@@ -17,7 +17,7 @@ from kvpoll.sim.inputs.scenario_text import write as text_of
 from kvpoll.sim.outcomes.run_document import document_of, expected_of
 from kvpoll.sim.simulator.ordered import Missing, asks_of
 from kvpoll.sim.simulator.run import Outcome, Run
-from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.protocol import Profile, Protocol, load
 
 
 class SearchResult(typing.Protocol):
@@ -46,7 +46,7 @@ def ordered(explored: SearchResult, broken: Broken, as_explored: bool = False) -
     ]
     probes = min(scenario.timing.probes, 1)
     timing = dataclasses.replace(scenario.timing, probes=probes, as_explored=as_explored)
-    lines = order_of(broken.prefix)
+    lines = order_of(broken.prefix + broken.cycle * _rounds(explored, broken))
     if scenario.faults and explored.plan.from_start_up:
         lines = (line_of(StartUp(explored.plan.late_servers)), *lines)
     return dataclasses.replace(
@@ -59,6 +59,17 @@ def ordered(explored: SearchResult, broken: Broken, as_explored: bool = False) -
         order=lines,
         seed=0,
     )
+
+
+def _rounds(explored: SearchResult, broken: Broken) -> int:
+    """Return how often an order goes through the cycle. The run that follows it shows a wait.
+
+    A storm may end once the run delivers what the cycle holds back. So the order has twice the
+    budget, of which at least half falls into one second.
+    """
+    if not broken.is_storm:
+        return 0
+    return 2 * int(load().bounds_of(explored.profile).repeats_per_s) + 1
 
 
 def _with_lone_deadlines(broken: Broken) -> Broken:

@@ -17,7 +17,7 @@ from kvpoll.sim.explorer.faults import add_faults
 from kvpoll.sim.explorer.gaps import Gap, gaps_of, supported
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
-from kvpoll.sim.explorer.properties import PROMPT, liveness_violations
+from kvpoll.sim.explorer.properties import PROMPT, STORM, liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.schedule import plan_faults
@@ -276,7 +276,9 @@ def _without_doubts(result: _Searched) -> _Searched:
     gaps = []
     for name, found in result.broken.items():
         is_never_probed = isinstance(found.evidence, NeverHealed) and bool(found.cycle)
-        if found.awaits_retry:
+        if name != STORM and found.is_storm:
+            gaps.append(Gap("the explorer's timers wait for a storm of messages to end", (name,)))
+        elif found.awaits_retry:
             gaps.append(Gap("whether a retry comes in time needs a clock", (name,)))
         elif is_never_probed and "R1" in result.broken:
             # The heal waits for a cluster that never rests. R1 reports that, and no probe failed.
@@ -344,7 +346,7 @@ def _left_unchecked(
     for gap in gaps:
         for name in gap.invariants:
             reasons.setdefault(name, gap.reason)
-    in_order = {name: reasons[name] for name in known if name in reasons}
+    in_order = {name: reasons[name] for name in known if name in reasons.keys() - result.broken}
     wanted = limits.only or known
     return in_order | {name: "it was not asked for" for name in known if name not in wanted}
 

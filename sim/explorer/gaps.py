@@ -85,6 +85,7 @@ def gaps_of(
     if not scenario.timing.tick_s:
         gaps += _in_workload(scenario, profile)
         gaps += _in_time_bounds(scenario, protocol, profile, broken)
+    gaps.append(Gap("whether decode reports a peer whose requests all fail needs a run", ("O2",)))
     found = []
     for gap in dict.fromkeys(gaps):
         names = protocol.invariants if gap.invariants == ALL else gap.invariants

@@ -24,7 +24,7 @@ from kvpoll.spec.invariants.coverage import CALLS, Coverage, SearchTally, Tally
 from kvpoll.spec.trace import Violated
 
 NOT_JUDGED: Final = {
-    "R3": "a rate needs a clock",
+    "R3": "a rate needs a clock; only a storm that never ends is found",
     "L5": "overdue timers need a clock",
     "L6": "how long a step waits needs a clock",
     "L7": "which of two timers is longer needs a clock",

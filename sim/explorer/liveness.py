@@ -167,6 +167,21 @@ class FairGraph:
         ]
         return min(filter(None, lassos), key=lambda each: len(each.prefix), default=None)
 
+    def cycle_through(self, wanted: Flags, allowed: Flags) -> Lasso | None:
+        """A cycle of ``allowed`` moves that takes a ``wanted`` one, whether it is fair or not."""
+        graph = self.graph
+        region = self._region(np.ones(graph.states, np.bool_), allowed)
+        edges = region.edges[wanted[graph.move[region.edges]]]
+        # Every state is a member, so its position in the region is its number.
+        edges = edges[region.labels[graph.source[edges]] == region.labels[graph.target[edges]]]
+        if not edges.size:
+            return None
+        first = int(edges[np.argmin(self.from_start.depth[graph.source[edges]])])
+        knot = int(graph.source[first])
+        builder = _CycleBuilder(self, region.labels == region.labels[knot], allowed)
+        cycle = [first, *builder.way(int(graph.target[first]), knot)]
+        return self._lasso(knot, self.from_start, cycle)
+
     @cached_property
     def _levels(self) -> Ints:
         """For each state the highest level of moves that was tried in it."""
@@ -372,8 +387,12 @@ class _CycleBuilder:
                 pending[:-1] &= ~self._disabled(here)
             cycle += part
         if here != knot:
-            cycle += self._nearest(here, lambda edges: graph.target[edges] == knot)
+            cycle += self.way(here, knot)
         return cycle
+
+    def way(self, start: int, end: int) -> list[int]:
+        """The edges of a shortest path between two different states of the component."""
+        return self._nearest(start, lambda edges: self.fair_graph.graph.target[edges] == end)
 
     def _disabled(self, state: int) -> Flags:
         """Which classes a state has disabled, one flag for each."""

@@ -5,6 +5,8 @@ time passed and nothing else happened. If the same violation stays pending for e
 behaviour, no bound can be met: the invariant is violated, and that behaviour is the counterexample.
 Invariants with a bound of seconds (``PROMPT``) must not depend on a timeout, so they are checked
 without the deadline moves, unless the search has a clock.
+
+A rate needs a clock too. But a cycle of messages that waits for no timer breaks any limit on it.
 """
 
 from __future__ import annotations
@@ -17,11 +19,11 @@ import numpy.typing as npt
 
 from kvpoll.sim.explorer.liveness import FairGraph, Graph
 from kvpoll.sim.explorer.search import PATIENCE, Broken, Search, Taken
-from kvpoll.sim.explorer.system import Move
+from kvpoll.sim.explorer.system import Move, ends_of
 from kvpoll.sim.explorer.tables import Ints, Numbers
 from kvpoll.spec.evidence.liveness import NeverHealed
 from kvpoll.spec.evidence.rendering import Evidence
-from kvpoll.spec.evidence.upkeep import NeverIdle
+from kvpoll.spec.evidence.upkeep import EndlessExchange, NeverIdle
 
 PROMPT: Final = ("L2", "S6", "L9")
 """The invariants with a bound of seconds. They must hold without any deadline passing, and without
@@ -34,6 +36,8 @@ allowed for it.
 """
 
 RECOVER: Final = "L4"
+
+STORM: Final = "R3"
 
 
 class Obligation(NamedTuple):
@@ -78,7 +82,24 @@ def broken_in(
             continue
         if name not in found or _preference(broken) < _preference(found[name]):
             found[name] = broken
+    if (only is None or STORM in only) and (storm := _storm(search, fair, rows, path_to)):
+        found[STORM] = storm
     return found
+
+
+def _storm(
+    search: Search, fair: FairGraph, rows: Numbers, path_to: Callable[[int], list[Taken]]
+) -> Broken | None:
+    """Return a behaviour in which the two sides exchange messages for ever, and no time passes."""
+    moves = search.system.moves
+    takes_no_time = np.array([move.kind == "step" for move in moves], np.bool_)
+    lasso = fair.cycle_through(np.array([move.crosses_sides for move in moves]), takes_no_time)
+    if lasso is None:
+        return None
+    prefix = path_to(lasso.start) + _taken(search, rows, lasso.prefix)
+    cycle = _taken(search, rows, lasso.cycle)
+    evidence = EndlessExchange(*ends_of(cycle[0].move.scope[-1]))
+    return Broken(STORM, evidence, prefix, cycle)
 
 
 def _preference(broken: Broken) -> tuple[bool, int]:

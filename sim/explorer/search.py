@@ -102,6 +102,13 @@ class Broken:
         return self.evidence.text
 
     @property
+    def is_storm(self) -> bool:
+        """Whether the two sides exchange messages on its cycle, in which no time passes."""
+        moves = [taken.move for taken in self.cycle]
+        takes_no_time = all(move.kind == "step" for move in moves)
+        return takes_no_time and any(move.crosses_sides for move in moves)
+
+    @property
     def depth(self) -> int:
         """The number of moves until the violation is unavoidable."""
         return len(self.prefix)

@@ -63,6 +63,7 @@ class Move:
     * act: takes the values of the scope, and yields the outcomes; none if the move is disabled.
     * optional: exempt the move from weak fairness, as faults always are.
     * delivers: the move delivers a message.
+    * crosses_sides: that message goes from prefill to decode, or the other way.
     * retries_again: it runs a retry that has failed before. Such a move has the kind "deadline".
     * ends_outage: it starts a process that has been down for long. Such a move has the kind "late".
     * may_be_endless: expiries do not wait for it.
@@ -75,6 +76,7 @@ class Move:
     act: Callable[..., Iterable[Outcome]]
     optional: bool = False
     delivers: bool = False
+    crosses_sides: bool = False
     retries_again: bool = False
     ends_outage: bool = False
     may_be_endless: bool = False
@@ -149,6 +151,12 @@ it.
 def channel_name(sender: str, receiver: str) -> str:
     """Return the name of a channel's cell."""
     return sender + ARROW + receiver
+
+
+def ends_of(name: str) -> tuple[str, str]:
+    """Return the sender and the receiver of a channel's cell."""
+    sender, _, receiver = name.partition(ARROW)
+    return sender, receiver
 
 
 def has_messages(channel: Channel) -> bool:

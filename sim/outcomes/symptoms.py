@@ -38,7 +38,7 @@ SYMPTOMS: Final = {
     "L12": "a request kept running after its client had disconnected",
     "R1": "requests or pages were held too long, or leaked on an idle node",
     "R2": "state piled up for rooms that no request owns",
-    "R3": "control requests were retried too often",
+    "R3": "control requests or messages were repeated too often",
     "O1": "a queue gauge was wrong, or not zero on an idle node",
     "O2": "the health check passed while no request could finish",
 }

@@ -97,6 +97,14 @@ class MessageStorm(Evidence, frozen=True):
     message: str
 
 
+class EndlessExchange(Evidence, frozen=True):
+    """Two ranks answer each other's messages for ever, and no timer slows them down."""
+
+    TEXT = "{sender} and {to} can answer each other for ever, without waiting for any timer"
+    sender: str
+    to: str
+
+
 # -- O1 metric-truth, O2 health-truth
 
 

@@ -27,6 +27,7 @@ CROSSING_S: Final = 0.1
 class _Holding:
     """Tracks the pages that one admitted request holds.
 
+    ranks: its own, and any other to which decode has published its pages.
     holders: the ranks that have KV pages for it.
     writes: the number of its unsettled writes.
     keeps: the ranks that may keep using their pages.
@@ -37,6 +38,7 @@ class _Holding:
     may_miss_end: a rank may never learn that the request has ended.
     is_unclaimed: under the pull protocol, prefill holds a lease that decode has not acted on.
     admitted_t: when it was admitted, if the run has a clock.
+    is_committed: decode has its KV, so a fence can no longer cut it off.
     may_need_fence: a write has failed or prefill is lost, so bytes may still be under way.
     was_fence_blocked: at the last check, an older request kept decode from fencing.
     """
@@ -47,6 +49,7 @@ class _Holding:
         "due",
         "failed_in_lookup",
         "holders",
+        "is_committed",
         "is_hindered",
         "is_unclaimed",
         "keeps",
@@ -60,6 +63,7 @@ class _Holding:
 
     def __init__(self, event: trace.Admitted, has_clock: bool) -> None:
         self.admitted_t = event.t if has_clock else 0.0
+        self.is_committed = False
         self.may_need_fence = False
         self.was_fence_blocked = False
         self.decode = event.decode
@@ -86,7 +90,8 @@ class QuiesceZero(PatientMonitor):
     Also, within ``stall_s`` of a request's answer, and of its last write, its KV pages are
     Released: on prefill, and on decode if it has failed. While one of its ranks is down, cut off or
     slowed, nothing is due; the clock starts again when that ends. The same goes for a bootstrap
-    server in which decode has not found prefill yet.
+    server in which decode has not found prefill yet, and for a prefill rank that has got decode's
+    pages by mistake.
 
     The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout
     frees the pages: one of its ranks has stopped, or decode had to refuse its room, and so cannot
@@ -94,7 +99,7 @@ class QuiesceZero(PatientMonitor):
     about it is lost, or if the request ends between prefill's answer and its arrival at decode.
 
     After a failed write or the loss of prefill, decode may need a fence, which must not cut off the
-    older requests that have pages on the same rank. The clock starts again after their answers.
+    older requests that wait for KV on the same rank. The clock starts again after their transfers.
 
     A write counts for the request whose pages it fills, and for the one whose pages it reads.
     Without attempt numbers these can be two requests with one room.
@@ -132,6 +137,17 @@ class QuiesceZero(PatientMonitor):
         if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
             holding.failed_in_lookup = True
             holding.is_hindered = self.is_hindered(holding.needs)
+
+    def on_addressed(self, event: trace.Addressed) -> None:
+        """Wait for a wrong DP rank too: decode cannot know that it will never write."""
+        holding = self._holdings.get(self.request_of(event.node, event.incarnation))
+        if holding is not None and event.peer not in holding.ranks and self.bounds.has_clock:
+            holding.ranks += (event.peer,)
+            holding.is_hindered = self.is_hindered(holding.needs)
+
+    def on_committed(self, event: trace.Committed) -> None:
+        if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
+            holding.is_committed = self.bounds.has_clock
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         """Forget the pages and writes of a stopped node."""
@@ -279,9 +295,13 @@ class QuiesceZero(PatientMonitor):
             return False
         # Decode first waits for an acknowledgement, and admits further requests meanwhile.
         cutoff_t = holding.since + self.bounds.stall_s
-        is_blocked = any(
-            other.due is None and other.admitted_t <= cutoff_t and other.holders & ranks
+        transferring = (
+            other
             for other in self._holdings.values()
+            if other.due is None and not other.is_committed
+        )
+        is_blocked = any(
+            other.admitted_t <= cutoff_t and other.holders & ranks for other in transferring
         )
         was_blocked = holding.was_fence_blocked
         holding.was_fence_blocked = is_blocked

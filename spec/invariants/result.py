@@ -63,6 +63,7 @@ class _Running:
     is_relayed: the router passes a failure on to the other side.
     met_t: otherwise, when decode last published its pages, or inf.
     is_shared: another request has used its room, on ranks without attempt numbers.
+    is_too_late: its room has ended on a rank that had not opened it, and so will refuse it.
     """
 
     __slots__ = (
@@ -74,6 +75,7 @@ class _Running:
         "heard_t",
         "is_relayed",
         "is_shared",
+        "is_too_late",
         "last_writes",
         "met_t",
         "unplaced",
@@ -92,6 +94,7 @@ class _Running:
         self.heard_t = math.inf
         self.is_relayed = True
         self.is_shared = False
+        self.is_too_late = False
         self.met_t = math.inf
 
     def first_cause(self) -> tuple[float, str]:
@@ -234,6 +237,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         elif entered == "Retired" and event.poll_before not in ENDED and event.cause:
             # The room has ended before its request came.
             self._record_cause(event.t, pair, event.cause)
+            if self.bounds.has_clock and pair in self._running:
+                self._running[pair].is_too_late = True
         elif event.fact == OPENING and REJECTION in event.actions:
             rejected = self.request_of(event.node, event.fact_incarnation)
             self._record_cause(event.t, rejected, "room_in_use")
@@ -317,6 +322,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         if running is None:
             return
         self._tally.count(event.pair)
+        if running.is_too_late:
+            # Once the tombstone is gone, that refusal takes no step, and only the response shows it.
+            running.causes.append((event.t, "room_in_use"))
         problem = (
             self._false_success(running) if event.ok else self._false_cause(running, event.cause)
         )

@@ -73,6 +73,7 @@ class Receiver(Rank):
     ``drain``.
 
     routes: the prefill ranks of each room.
+    publications: the number of each room's pages, which messages name even after the release.
     aux: the aux rows.
     rowless: published pages that wait for an aux row.
     is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them
@@ -94,6 +95,7 @@ class Receiver(Rank):
         super().__init__(host, client, config, host.machines.receiver)
         self.aux = Pool(host, self.node, "aux", config.rows)
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
+        self.publications: dict[tuple[int, ...], int] = {}
         self.rowless: OrderedDict[Entry, Pages] = OrderedDict()
         self.in_use: dict[Entry, tuple[Pages, Callable[[], bool]]] = {}
         self.endings = DecodeEndings(self, self)
@@ -114,6 +116,7 @@ class Receiver(Rank):
         successor_searches = len(self.successors.searches) + len(self.successors.checks)
         return super().kept() | {
             "peers": len(self.routes),
+            "publications": len(self.publications),
             "searches": self.finder.searches() + successor_searches,
             "aux_rows": self.aux.size - len(self.aux.free),
             "rowless": len(self.rowless) + len(self.in_use),
@@ -271,6 +274,7 @@ class Receiver(Rank):
         digest, digest_bytes = self.client.expected_digest(entry)
         number = self.host.publication_number(self.node, own)
         entry.publication = Publication(number, digest, digest_bytes)
+        self.publications[self.key(own)] = number
         self.endings.step("SidesMet", own)
         self.client.pages_taken(entry, pages)
         rows = self.aux.reserve(own, count=min(1, self.aux.size))
@@ -425,7 +429,9 @@ class Receiver(Rank):
         return self.routes.get(self.key(own), ())
 
     def forget(self, incarnation: Incarnation) -> None:
-        self.unindex(self.routes.pop(self.key(incarnation), ()), incarnation.room)
+        key = self.key(incarnation)
+        self.unindex(self.routes.pop(key, ()), incarnation.room)
+        self.publications.pop(key, None)
         self.endings.forget(incarnation)
 
     def poll_changed(self, own: Incarnation, poll: Poll, cause: str | None) -> None:
@@ -466,7 +472,8 @@ class Receiver(Rank):
         """
         room = self.rooms.get(own.room)
         if room is None or room.local.poll in ("Success", "Retired"):
-            repeats.remind_dummies(self, own, self._routes_of(own), skip)
+            publication = self.publications.get(self.key(own), 0)
+            repeats.remind_dummies(self, own, publication, self._routes_of(own), skip)
             return
         entry = self.entries.get(own.pair)
         if entry is None or entry.publication is None:
@@ -487,6 +494,7 @@ class Receiver(Rank):
                     host.now, self.node, own, route.node, route.epoch, host.true_epoch(entry.engine)
                 )
                 host.emit(event)
+            wants_digest = route.gives_receipts and not route.dummy
             destination = Destination(
                 node=self.node,
                 incarnation=own,
@@ -499,7 +507,7 @@ class Receiver(Rank):
                 groups=self.config.groups,
                 is_read=route.protection == "reads",
                 publication=entry.publication.number if route.gives_receipts else 0,
-                digest_bytes=entry.publication.digest_bytes if route.gives_receipts else 0,
+                digest_bytes=entry.publication.digest_bytes if wants_digest else 0,
                 writer_sizes=route.sizes if route.gives_receipts else None,
             )
             host.send(self.node, route.node, Metadata(route.addressed(own), destination))
@@ -510,15 +518,21 @@ class Receiver(Rank):
         A repeat does not go to successors.
         """
         cause = self.cause_of(own)
+        publication = self.publications.get(self.key(own), 0)
         for route in self._routes_of(own):
             if skip & 1 << route.bit:
                 continue
             for epoch in self.peers.recipients(
                 route.node, route.epoch, with_successor=not is_repeat
             ):
-                theirs = Incarnation(own.room, own.attempt, epoch)
+                knows_publication = route.gives_receipts and epoch == route.epoch
                 abort = Abort(
-                    addressed=theirs, bit=self.config.tp, node=self.node, sender=own, cause=cause
+                    addressed=Incarnation(own.room, own.attempt, epoch),
+                    bit=self.config.tp,
+                    node=self.node,
+                    sender=own,
+                    cause=cause,
+                    publication=publication if knows_publication else 0,
                 )
                 self.host.send(self.node, route.node, abort)
 

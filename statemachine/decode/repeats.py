@@ -18,7 +18,9 @@ def skipped(routes: Sequence[PeerRank], trigger: Trigger) -> int:
     return sum(1 << route.bit for route in routes if not is_of(route.node, trigger.peer))
 
 
-def remind_dummies(rank: Rank, own: Incarnation, routes: Sequence[PeerRank], skip: int) -> None:
+def remind_dummies(
+    rank: Rank, own: Incarnation, publication: int, routes: Sequence[PeerRank], skip: int
+) -> None:
     """Repeat the metadata for the prefill ranks that write nothing, except those in ``skip``.
 
     Success needs no answer from them, so theirs may have been lost. Their group would then keep
@@ -36,6 +38,8 @@ def remind_dummies(rank: Rank, own: Incarnation, routes: Sequence[PeerRank], ski
                 row=None,
                 siblings=route.siblings,
                 groups=rank.config.groups,
+                publication=publication if route.gives_receipts else 0,
+                writer_sizes=route.sizes if route.gives_receipts else None,
             )
             message = Metadata(addressed=route.addressed(own), destination=destination)
             rank.host.send(rank.node, route.node, message)

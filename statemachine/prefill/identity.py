@@ -49,7 +49,14 @@ class Identity:
 
         One for this rank's predecessor counts too: the router may have given its request to this
         instance, which would wait for it in vain.
+
+        A link can delay an abort for longer than the tombstone of a room that has succeeded here,
+        while heartbeats are answered. Only its publication then shows that it is late (S4).
         """
+        if self.decodes.receipts.is_closed(message.publication):
+            self.rank.host.mark(self.rank.node, "late_message_refused")
+            self.decodes.refuse(message, "room_lost")
+            return None
         epoch = self.rank.epoch
         if message.addressed.epoch != epoch:
             message = message._replace(addressed=message.addressed._replace(epoch=epoch))

@@ -118,7 +118,7 @@ class Metadata(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """Decode to prefill: the request is given up."""
+    """Decode to prefill: the request is given up. It names its pages' publication, if there is one."""
 
     addressed: Incarnation
     bit: int
@@ -126,6 +126,7 @@ class Abort(NamedTuple):
     sender: Incarnation
     cause: str | None
     reason: str = ""
+    publication: int = 0
 
 
 class AbortAck(NamedTuple):

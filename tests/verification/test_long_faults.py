@@ -1,5 +1,6 @@
 """The reference holds under one fault that outlasts its timers, and in wide groups."""
 
+import math
 from functools import partial
 
 import pytest
@@ -8,15 +9,25 @@ from tools import wide_swarm
 from tools.generated import check, wide_runs
 
 from kvpoll import sim
+from kvpoll.proof import prove
+from kvpoll.sim.campaigns.plan import Plan, prepare
+from kvpoll.sim.explorer import counterexample
+from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.topology import TRANSPORTS
 from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.receipts import Receipts
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.rank import Repair
 
 
-def run(*faults, topology=None, hostile_s=20, times=(1.0,), tokens=12000, **options):
-    requests = [{"at_s": at_s, "input_tokens": tokens, "output_tokens": 8} for at_s in times]
+def run(
+    *faults, topology=None, hostile_s=20, times=(1.0,), tokens=12000, output_tokens=8, **options
+):
+    requests = [
+        {"at_s": at_s, "input_tokens": tokens, "output_tokens": output_tokens} for at_s in times
+    ]
     scenario = {
         "title": "a long fault",
         "format": 3,
@@ -47,8 +58,46 @@ def test_a_repeated_abort_does_not_bring_back_the_room_of_a_rank_that_has_succee
     topology = {"adapter": adapter, "transport": "shm", "prefill": {"tp": 2}}
     play = partial(run, fault | {"target": "P0/tp1"}, topology=topology, hostile_s=900, tokens=4000)
     assert broken(play()) == set()
+    # Other traffic can push a publication out, and a decode of 0.9.0 names none.
+    monkeypatch.setattr(Receipts, "is_closed", lambda *_: False)
+    assert broken(play()) == set()
     monkeypatch.delattr(Sender, "may_get_late_messages")
     assert broken(play()) == {"S4"}
+
+
+@pytest.mark.parametrize("seed", [500012, 501673, 501940, 502071])
+def test_a_first_abort_that_comes_after_the_tombstone_is_known_by_its_publication(
+    seed, monkeypatch
+):
+    """A link is slow for longer than a tombstone. With MLA, the room is that of a dummy rank."""
+    scenario = wide_swarm.outlasting(seed)
+    assert broken(sim.run(scenario)) == set()
+    monkeypatch.setattr(Receipts, "is_closed", lambda *_: False)
+    assert broken(sim.run(scenario)) == {"S4"}
+
+
+def test_a_rank_that_has_forgotten_an_announced_room_may_refuse_its_late_request():
+    """Decode's own failure is still held up by its pause when prefill's scheduler resumes."""
+    result = run(
+        {"kind": "scheduler_pause", "target": "P0", "at_s": 0.5, "for_s": 600},
+        {"kind": "pause", "target": "D0", "at_s": 2, "for_s": 700},
+        hostile_s=720,
+    )
+    assert broken(result) == set()
+    assert result.outcome.causes["room_in_use"] == 1
+
+
+def test_pages_wait_for_a_paused_dp_rank_that_has_got_them_by_mistake(monkeypatch):
+    override = {"kind": "dp_override", "target": "R", "share": 1.0, "shift": 1, "for_s": 5}
+    topology = {"load_balance": "follow_bootstrap_room", "prefill": {"dp": 2}}
+    trigger = {"event": "Addressed", "peer": "P0/dp1"}
+    pause = {"kind": "rank_pause", "target": "P0/dp1", "for_s": 60, "trigger": trigger}
+    play = partial(run, override, pause, topology=topology, hostile_s=100, times=(1, 2, 3))
+    assert broken(play()) == set()
+    # The pages are due again once that rank has resumed.
+    monkeypatch.setattr(Receiver, "release_pages", lambda *_: None)
+    late = {each.t for each in play().violations if each.invariant == "R1"}
+    assert any(71 < t < 75 for t in late)
 
 
 @pytest.mark.parametrize(
@@ -120,6 +169,16 @@ def test_pages_wait_for_their_fence_only_while_an_older_request_needs_the_genera
     assert 61 < play().outcome.violations["R1"].t < 85
 
 
+def test_a_request_that_already_has_its_kv_does_not_excuse_a_missing_fence(monkeypatch):
+    unsettled = {"kind": "write_unsettled", "target": "P0", "share": 1.0, "at_s": 2, "for_s": 2}
+    play = partial(
+        run, unsettled, topology={"transport": "nixl"}, times=(1, 3), tokens=512, output_tokens=3000
+    )
+    assert broken(play()) == set()
+    monkeypatch.setattr(Generations, "advance", lambda *_: None)
+    assert play().outcome.violations["R1"].t < 25
+
+
 @pytest.mark.parametrize("seed", [500308, 500978])
 def test_pages_that_a_replaced_prefill_could_write_wait_for_their_fence_too(seed):
     result = run_drawn(wide_swarm.mixed(seed))
@@ -127,15 +186,63 @@ def test_pages_that_a_replaced_prefill_could_write_wait_for_their_fence_too(seed
     assert result.coverage["R1"].relaxed["fence_waits"]
 
 
-def test_a_table_that_answers_each_acknowledgement_with_an_abort_is_a_storm(tmp_path):
+@pytest.fixture
+def storm(tmp_path):
+    """A table that answers each acknowledgement with an abort."""
     defect = tmp_path / "storm.toml"
     row = "+ Retired if not remembers_success: NotifyPrefill(Abort)"
     first = "+ Failed: note_drain, NotifyPrefill(Abort)"
     defect.write_text(f'title = "storm"\n[receiver]\nAbortAcknowledged = ["{first}", "{row}"]\n')
+    return [str(defect)]
+
+
+def test_a_run_shows_a_storm_even_during_a_long_pause_of_the_scheduler(storm):
     abort = {"kind": "decode_abort", "share": 1.0, "after_s": 0.04, "random": False, "for_s": 5}
-    topology = {"latency_s": 0.01}
-    assert broken(run(abort, topology=topology)) == set()
-    assert broken(run(abort, topology=topology, defects=[str(defect)])) == {"R3"}
+    pause = {"kind": "scheduler_pause", "target": "P0", "at_s": 0.5, "for_s": 100}
+    for faults in ([abort], [abort, pause]):
+        play = partial(run, *faults, topology={"latency_s": 0.005}, hostile_s=110)
+        assert broken(play()) == set()
+        result = play(defects=storm)
+        assert broken(result) == {"R3"}
+        assert result.outcome.violations["R3"].t < 3
+
+
+@pytest.mark.parametrize("breadth_first", [100, math.inf])
+def test_the_explorer_finds_a_storm_and_the_simulator_replays_it(storm, breadth_first):
+    prepared = prepare(Plan(scenario="one-room-small", defects=tuple(storm)))
+    protocol = prepared.protocol
+    limits = Limits(breadth_first=breadth_first)
+    explored = explore(prepared.scenario, protocol, prepared.profile, limits)
+    assert set(explored.broken) == {"R3"}
+    assert "R3" not in explored.unjudged
+    assert counterexample.write(protocol, explored, explored.broken["R3"]) is not None
+
+
+def test_the_explorer_does_not_count_as_checked_what_it_checks_only_in_part():
+    result = sim.explore("one-room-small")
+    assert result.holds
+    assert {"R3", "O2"} <= set(result.unchecked)
+
+
+def test_the_proof_rejects_a_storm(storm):
+    [failure] = prove(defects=storm).failures
+    assert (failure.role, failure.name, failure.verdict) == ("receiver", "no-storm", "violated")
+    last = failure.counterexample[-1]
+    assert (last.fact, last.actions) == ("AbortAcknowledged", ("NotifyPrefill",))
+
+
+@pytest.mark.parametrize(("delay_s", "due_s"), [(0.5, 4), (3, 15)])
+def test_a_delay_excuses_a_missing_abort_only_while_its_messages_can_be_under_way(
+    delay_s, due_s, monkeypatch
+):
+    """Beyond ``propagate_s`` it counts as a cut, which ends when its last message has arrived."""
+    delay = {"kind": "message_delay", "target": "D0", "at_s": 1.02, "for_s": 8, "delay_s": delay_s}
+    abort = {"kind": "decode_abort", "share": 1.0, "after_s": 0.04, "random": False, "for_s": 5}
+    play = partial(run, delay, abort, tokens=131072, topology={"prefill": {"tokens_per_s": 5000}})
+    assert broken(play()) == set()
+    monkeypatch.setattr(Receiver, "notify_prefill", lambda *_: None)
+    monkeypatch.setattr(Sender, "abort", lambda *_: None)
+    assert due_s - 1 < play().outcome.violations["L2"].t < due_s
 
 
 def test_only_kvpolls_own_ranks_report_a_failing_peer():

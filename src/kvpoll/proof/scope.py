@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from kvpoll.proof.claims import CLAIMS
+from kvpoll.proof.claims import CLAIMS, exchanges
 from kvpoll.proof.claims.rooms import STAGES
 from kvpoll.proof.claims.sender import promises_in
 from kvpoll.spec.protocol import REFERENCE, Profile, load
@@ -58,3 +58,5 @@ def _room_obstacles(role: Role) -> Iterator[str]:
         reports_success = any(promise.has_delivered for promise in promises_in(actions))
         if reports_success or "ReleasePages" in dict(actions):
             yield f"the {role.name} answers a stale {fact} with Success, or frees pages"
+        if exchanges.restarts(role.name, fact, actions):
+            yield f"the {role.name}'s answer to a stale {fact} may start a storm of messages"

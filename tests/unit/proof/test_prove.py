@@ -41,7 +41,7 @@ def test_the_reference_is_proved(adapter, capsys):
     result = json.loads(capsys.readouterr().out)
     assert result["proved"] is True
     verdicts = [found["verdict"] for table in result["tables"] for found in table["properties"]]
-    assert verdicts == ["proved"] * 43
+    assert verdicts == ["proved"] * 45
     assert result["warnings"] == []
     unreached = [row["text"] for table in result["tables"] for row in table["unreached"]]
     assert {text.split()[-1] for text in unreached} == {"ignored", "illegal"}
@@ -51,7 +51,7 @@ def test_the_verdict_comes_first_and_details_need_verbose(capsys):
     assert main(["prove", "--require-checked"]) == 0
     short = capsys.readouterr().out
     assert short.startswith("proved, given the assumptions: reference")
-    assert len(short.splitlines()) < 25
+    assert len(short.splitlines()) <= 25
     assert "never reached" not in short
     assert "without a fence" in short
 

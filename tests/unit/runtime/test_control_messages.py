@@ -25,6 +25,7 @@ from kvpoll.runtime.control.messages import (
     Message,
     Metadata,
     Missed,
+    NumberedAbort,
     NumberedMetadata,
     Ping,
     Pong,
@@ -88,6 +89,7 @@ ANY: dict[type[msgspec.Struct], st.SearchStrategy[Any]] = {
         StatusWithReceipt, ROOMS, INDEX, st.just("Success"), CAUSE, COUNT, BLOB
     ),
     Abort: st.builds(Abort, ROOMS, INDEX, ROOMS),
+    NumberedAbort: st.builds(NumberedAbort, ROOMS, INDEX, ROOMS, CAUSE, COUNT),
     Status: st.builds(Status, ROOMS, INDEX, st.sampled_from(["Success", "Failed"]), CAUSE),
     AbortAck: st.builds(AbortAck, ROOMS, INDEX),
     Ping: st.builds(Ping, COUNT),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
+from kvpoll.proof.claims import exchanges
 from kvpoll.proof.claims.claim import Assumption, Claim, Move, Property, Situation
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
@@ -59,7 +60,12 @@ KEPT_PROMISES: Final = Property(
     "kept-promises",
     "No write runs after a Success or an ack, and a Success follows all the KV.",
 )
-PROPERTIES: Final = (PAGE_LIFETIME, FREED_ONCE, COMPLETE_SUCCESS, POLL_ORDER, ONE_REQUEST)
+NO_STORM: Final = Property(
+    "no-storm",
+    "Unless the poll moves on, a message is answered only by one that comes later in the order "
+    f"{', '.join(exchanges.ORDER)}. So no exchange goes on for ever.",
+)
+PROPERTIES: Final = (PAGE_LIFETIME, FREED_ONCE, COMPLETE_SUCCESS, POLL_ORDER, ONE_REQUEST, NO_STORM)
 
 CONCRETE_STEPS: Final = "tests/unit/proof/test_concrete_steps.py"
 
@@ -169,6 +175,9 @@ class RoomClaim(Claim):
             yield PAGE_LIFETIME
         if _rejects_owner(step):
             yield ONE_REQUEST
+        has_moved_on = STAGES.get(step.after.poll, 0) > STAGES.get(step.before.poll, 0)
+        if not has_moved_on and exchanges.restarts(self.role, step.fact, step.actions):
+            yield NO_STORM
 
     def next_situation(self, move: Move) -> Situation | None:
         return stored(move)
