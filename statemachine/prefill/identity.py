@@ -49,11 +49,8 @@ class Identity:
 
         One for this rank's predecessor counts too: the router may have given its request to this
         instance, which would wait for it in vain.
-
-        A link can delay an abort for longer than the tombstone of a room that has succeeded here,
-        while heartbeats are answered. Only its publication then shows that it is late (S4).
         """
-        if self.decodes.receipts.is_closed(message.publication):
+        if self._has_outlived_room(message):
             self.rank.host.mark(self.rank.node, "late_message_refused")
             self.decodes.refuse(message, "room_lost")
             return None
@@ -121,6 +118,17 @@ class Identity:
             self.decodes.refuse(message, "room_in_use")
             return None
         return own
+
+    def _has_outlived_room(self, message: Abort) -> bool:
+        """Return whether only its publication shows that an abort is about a deleted room (S4).
+
+        It can come any time after this rank's Success, from a decode that answers its heartbeats:
+        a link may be slow, or another writer may keep the request alive.
+        """
+        if not self.decodes.receipts.is_closed(message.publication):
+            return False
+        uses = self.attempts.uses.get(message.addressed.room, ())
+        return room_uses.of_message(uses, message) is None
 
     def _is_outdated(self, message: KeepAlive) -> bool:
         """Return whether a later attempt or a successor of the sender waits for this room."""

@@ -11,6 +11,7 @@ from kvpoll.engines.tombstones import with_tombstone
 from kvpoll.engines.vllm import timeouts
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
+from kvpoll.statemachine.prefill.receipts import Receipts
 from kvpoll.testing import UncheckedWarning
 
 ADVICE = "must be less than tombstone_timeout_s"
@@ -41,10 +42,15 @@ def test_with_sglangs_timeouts_a_late_abort_re_creates_no_room():
 
 
 @pytest.mark.parametrize("tombstone_s", [150, 310])
-def test_a_shorter_tombstone_lets_a_room_be_re_created_and_gets_a_warning(tombstone_s):
+@pytest.mark.parametrize("knows_publication", [True, False])
+def test_a_shorter_tombstone_gets_a_warning_and_leaves_only_the_publication_to_know_an_abort(
+    tombstone_s, knows_publication, monkeypatch
+):
+    if not knows_publication:
+        monkeypatch.setattr(Receipts, "is_closed", lambda *_: False)
     with pytest.warns(UserWarning, match=ADVICE):
         broken = invariants_broken_without_status(values={"tombstone_timeout_s": tombstone_s})
-    assert "S4" in broken
+    assert ("S4" not in broken) == knows_publication
 
 
 @pytest.mark.parametrize("adapter", ["", *ADAPTERS])
