@@ -323,7 +323,7 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
             return
         self._tally.count(event.pair)
         if running.is_too_late:
-            # Once the tombstone is gone, that refusal takes no step, and only the response shows it.
+            # Without a tombstone that refusal takes no step, so only the response shows it.
             running.causes.append((event.t, "room_in_use"))
         problem = (
             self._false_success(running) if event.ok else self._false_cause(running, event.cause)

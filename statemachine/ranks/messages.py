@@ -118,7 +118,7 @@ class Metadata(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """Decode to prefill: the request is given up. It names its pages' publication, if there is one."""
+    """Decode to prefill: the request is given up. It names the publication, if there is one."""
 
     addressed: Incarnation
     bit: int
