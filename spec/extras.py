@@ -6,7 +6,7 @@ from typing import Final
 
 MODULES: Final = {
     "": ("aiohttp", "msgspec", "numpy", "prometheus_client", "requests", "zmq"),
-    "sim": ("rich", "scipy", "simpy", "tomli_w"),
+    "sim": ("bm25s", "rich", "scipy", "simpy", "snowballstemmer", "tomli_w"),
     "proof": ("z3",),
     "reports": ("matplotlib", "perfetto"),
     "transitions": ("transitions",),

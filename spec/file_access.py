@@ -1,4 +1,4 @@
-"""Opens a user's files: a name that ends in .gz means gzip, and no output replaces an input.
+"""Opens a user's files: text is UTF-8, a name in .gz means gzip, and no output replaces an input.
 
 A scenario can name a workload, and a profile a defect file, so a command's arguments do not show
 all of its inputs. Each reader therefore calls ``note_input``, which ``file_limits`` does for most.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import gzip
 import io
+import re
 import sys
 import zlib
 from collections.abc import Iterator
@@ -17,6 +18,11 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from kvpoll.spec.bad_input import BadInput
+
+ENCODING: Final = "utf-8-sig"
+"""UTF-8, with or without a byte order mark."""
+
+_WIDE_TEXT: Final = re.compile(rb"(?:[ -~]\0{1,3}){8}")
 
 GZIP_MAGIC: Final = b"\x1f\x8b"
 GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
@@ -56,6 +62,32 @@ def require_no_input(path: Path) -> None:
                     f"{path}: is an input of this command, and would be overwritten; "
                     "choose another name for the output"
                 )
+
+
+def decoded(data: bytes, name: Path | str) -> str:
+    """Return the text of a file, or of its first lines. Raises BadInput unless it is UTF-8."""
+    refuse_wide_text(data, name)
+    try:
+        return data.decode(ENCODING)
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise not_utf8(f"{name}:{line}") from None
+
+
+def refuse_wide_text(start: bytes, name: Path | str) -> None:
+    """Raise BadInput if a file starts like UTF-16 or UTF-32.
+
+    Decoding does not notice those, since a zero between letters is valid UTF-8.
+    """
+    if _WIDE_TEXT.search(start, 0, io.DEFAULT_BUFFER_SIZE):
+        raise not_utf8(f"{name}:1")
+
+
+def not_utf8(where: Path | str) -> BadInput:
+    """Return the error for a file in another encoding."""
+    return BadInput(
+        f"{where}: is not UTF-8 text; save it as UTF-8, or use `iconv -f ITS_ENCODING -t UTF-8`"
+    )
 
 
 def has_gzip_name(path: Path) -> bool:

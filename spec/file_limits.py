@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import IO, AnyStr, Final, NamedTuple
 
 from kvpoll.spec.bad_input import BadInput
-from kvpoll.spec.file_access import note_input, reading
+from kvpoll.spec.file_access import decoded, note_input, reading
 from kvpoll.spec.limit_scale import how_to_raise, scale
 
 MIB: Final = 1 << 20
@@ -48,6 +48,10 @@ class Limit(NamedTuple):
                 data += block
                 self.check(len(data), path)
         return bytes(data)
+
+    def text(self, path: Path) -> str:
+        """Return the text of a file. Raises BadInput and OSError."""
+        return decoded(self.read(path), path)
 
     def lines(self, file: IO[AnyStr], name: Path | str) -> Iterator[AnyStr]:
         """Yield the lines of an open file, of which each has this limit. Raises BadInput."""

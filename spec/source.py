@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import difflib
 import functools
@@ -193,16 +192,11 @@ def _has_form(value: object, form: type) -> bool:
 
 
 def _read(path: Path) -> str:
-    """Read a file as editors save it: UTF-8 or UTF-16, with any line ending."""
+    """Read a file with any line ending."""
     try:
-        data = file_limits.TOML.read(path)
-        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_utf16 else "utf-8-sig"))
+        return re.sub(r"\r\n?", "\n", file_limits.TOML.text(path))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1
-        raise BadInput(f"{path}:{line}: is not UTF-8 text; a TOML file was expected") from None
 
 
 def _paste_hint(text: str, line: int) -> str:

@@ -36,9 +36,8 @@ repeats it.
 | `KVPOLL_DEBUG=1` | print the traceback of an internal error |
 | `FORCE_COLOR=1` | use colours and progress indicators even when the output is not a terminal |
 
-Files are written as UTF-8. Scenario and defect files may be UTF-8, or UTF-16 with a byte order
-mark, with any line ending. Under an ASCII locale such as `LC_ALL=C`, `kvpoll` treats arguments,
-file names and its output as UTF-8.
+Files are UTF-8, with or without a byte order mark. Any other encoding is an error, except that a
+stray byte in an engine's log is replaced.
 """
 
 

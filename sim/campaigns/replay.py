@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import file_limits
-from kvpoll.spec.file_access import reading
+from kvpoll.spec.file_access import ENCODING, decoded, reading
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import read_trace
+from kvpoll.spec.trace import read_header
 
 
 class Replayed(NamedTuple):
@@ -37,7 +37,7 @@ def replay(run: Run, path: Path) -> Replayed:
     run.line = recorded_line(path)
     with (
         reading(path) as file,
-        TextIOWrapper(file, "utf-8", "replace", newline="\n") as recorded,
+        TextIOWrapper(file, ENCODING, "replace", newline="\n") as recorded,
         TemporaryFile("w+", encoding="utf-8", newline="\n") as repeated,
     ):
         run.trace = repeated
@@ -54,13 +54,11 @@ def replay(run: Run, path: Path) -> Replayed:
 def _header(path: Path) -> dict[str, Any]:
     """Return the header of a recorded trace. Raises BadInput."""
     try:
-        with reading(path) as file, TextIOWrapper(file, "utf-8") as text:
-            header, _ = read_trace(text, str(path))
-            return header
+        with reading(path) as file:
+            line = next(file_limits.TRACE_LINE.lines(file, path), b"")
+        return read_header(decoded(line, path), f"{path}:1")
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
-    except UnicodeDecodeError:
-        raise BadInput(f"{path}:1: is not UTF-8 text; a kvpoll trace was expected") from None
 
 
 def recorded_line(path: Path) -> str:

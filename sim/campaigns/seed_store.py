@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvpoll.spec.file_access import refuse_wide_text
 from kvpoll.spec.invariants.coverage import total_of
 from kvpoll.spec.source import BadInput
 
@@ -78,6 +79,7 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore
     Raises BadInput if the text is not a store, is damaged, has a newer format, or belongs to
     another command line.
     """
+    refuse_wide_text(text, name)
     sections, last_section = _read_sections(complete_lines(text), name)
     if text and not sections:
         raise BadInput(f"{name}:1: it was not written by `kvpoll run --seeds`; {OTHER_STORE}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import csv
 import functools
@@ -12,22 +11,26 @@ import itertools
 import json
 import re
 import unicodedata
-import zlib
 from collections.abc import Callable, Collection, Iterator
 from enum import StrEnum
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from kvpoll.spec import file_limits
-from kvpoll.spec.file_access import note_input
+from kvpoll.spec.file_access import (
+    ENCODING,
+    GZIP_ERRORS,
+    GZIP_MAGIC,
+    not_utf8,
+    note_input,
+    refuse_wide_text,
+)
 from kvpoll.spec.source import BadInput
 
 TITLE_LINES_MAX: Final = 20
 """How many lines may precede the header or the first JSON object."""
 
 SEPARATORS: Final = ",;\t| "
-
-GZIP_MAGIC: Final = b"\x1f\x8b"
 
 BINARY_TABLE_MAGICS: Final = (b"PK\x03\x04", b"PAR1", b"\xd0\xcf\x11\xe0")
 """How zip (and so xlsx), Parquet and xls files begin."""
@@ -99,7 +102,9 @@ def read_records(path: Path, is_header: IsHeader) -> Iterator[Record]:
             container, rows = _detect(path, _content_lines(text, path), is_header)
             for line, values in rows:
                 yield Record(line, values, container, is_gzipped)
-    except (gzip.BadGzipFile, EOFError, zlib.error):
+    except UnicodeDecodeError:
+        raise not_utf8(path) from None
+    except GZIP_ERRORS:
         raise BadInput(
             f"{path}: the gzip data is damaged or truncated; fetch the file again"
         ) from None
@@ -111,9 +116,8 @@ def _decoded(file: gzip.GzipFile | io.BufferedReader, path: Path) -> IO[str]:
     start = file.peek(4)
     if start.startswith(BINARY_TABLE_MAGICS):
         raise BadInput(f"{path}: this is a spreadsheet, zip or Parquet file; save its table as CSV")
-    is_utf16 = start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    # Only numbers and ASCII names are used, so bytes of another encoding do no harm.
-    return io.TextIOWrapper(file, "utf-16" if is_utf16 else "utf-8-sig", errors="replace")
+    refuse_wide_text(start, path)
+    return io.TextIOWrapper(file, ENCODING)
 
 
 def _content_lines(file: IO[str], path: Path) -> Lines:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import gzip
 import io
 import re
 import sys
-import zlib
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.logs.exports import oldest_first, one_record_per_line
 from kvpoll.sim.logs.search import Anchor, Search, plain
+from kvpoll.spec.file_access import GZIP_ERRORS, GZIP_MAGIC, refuse_wide_text
 from kvpoll.spec.source import BadInput
 
 BLOCK_BYTES: Final = 1 << 18
@@ -22,9 +21,6 @@ BLOCK_BYTES: Final = 1 << 18
 LINE_BYTES_MAX: Final = 1 << 22
 OVERLAP_BYTES: Final = 100
 """A longer line is searched in pieces. They overlap, so that no anchor is cut in two."""
-
-GZIP_MAGIC: Final = b"\x1f\x8b"
-UTF16_MARKS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"7z\xbc\xaf")
 """How zip, zstd, xz, bzip2 and 7z files begin."""
@@ -82,7 +78,7 @@ class LogFile:
             self.lines += 1
 
     def _blocks(self, advance: Advance) -> Iterator[bytes]:
-        """Yield the text in UTF-8, cut at the ends of lines unless a line is too long."""
+        """Yield the bytes, cut at the ends of lines unless a line is too long."""
         rest = b""
         for data in one_record_per_line(self._data(advance)):
             rest += data
@@ -100,23 +96,23 @@ class LogFile:
             yield rest
 
     def _data(self, advance: Advance) -> Iterator[bytes]:
-        """Yield the unpacked text in UTF-8, in pieces of about one block."""
+        """Yield the unpacked bytes, in pieces of about one block."""
         unpacked_bytes = 0
         pending = b""
         try:
             with self._opened() as raw:
                 file = self._unpacked(raw)
-                is_utf16 = file.peek(2).startswith(UTF16_MARKS)
-                decoder = codecs.getincrementaldecoder("utf-16")(errors="replace")
+                # With replacement, UTF-16 would be read as a log in which nothing is found.
+                refuse_wide_text(file.peek(1), self.name)
                 # ``read`` would lose the text before a damaged place.
                 while data := file.read1(BLOCK_BYTES):
                     unpacked_bytes += len(data)
-                    pending += decoder.decode(data).encode() if is_utf16 else data
+                    pending += data
                     if len(pending) >= BLOCK_BYTES // 2:
                         advance(raw.tell() if raw.seekable() else unpacked_bytes)
                         yield pending
                         pending = b""
-        except (gzip.BadGzipFile, EOFError, zlib.error):
+        except GZIP_ERRORS:
             if not unpacked_bytes:
                 raise BadInput(
                     f"{self.name}: the gzip data is damaged; fetch the file again"
@@ -145,7 +141,7 @@ class LogFile:
 
 
 def is_binary(path: Path) -> bool:
-    """Return whether a file is neither text nor gzip, like a core dump or a checkpoint."""
+    """Return whether a file is neither UTF-8 text nor gzip, like a core dump or a checkpoint."""
     try:
         with path.open("rb") as file:
             start = file.read(4096)
@@ -153,7 +149,7 @@ def is_binary(path: Path) -> bool:
         return False  # Reading it as a log reports the error.
     # A log that was truncated while it was open starts with zeros.
     start = start.lstrip(b"\0")
-    return start.count(0) > 3 and not start.startswith((GZIP_MAGIC, *UTF16_MARKS))
+    return start.count(0) > 3 and not start.startswith(GZIP_MAGIC)
 
 
 def container_of(line: str) -> tuple[str, str]:

@@ -13,45 +13,23 @@ from __future__ import annotations
 import functools
 import math
 import re
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
+import snowballstemmer
+
 SATURATION: Final = 1.2
 """BM25's k1, at its usual value. The lower it is, the less the repetitions of a term add."""
 
-LENGTH_WEIGHT: Final = 0.75
-"""BM25's b, at its usual value. The higher it is, the less a term counts in a long document."""
-
 _WORD: Final = re.compile(r"[^\W_]+")
-_SUFFIX_RULES: Final = (
-    (re.compile(r"(?<=..)ie[sd]$"), "y"),  # retries, retried -> retry
-    (re.compile(r"(?<=..[^su])s$"), ""),  # hangs -> hang, but not loss or status
-    (re.compile(r"(?<=...[^p])ly$"), ""),  # slowly -> slow, but not multiply
-    (re.compile(r"(?<=...)(?:ing|(?<!e)ed)$"), ""),  # failing, failed -> fail, but not exceed
-    (re.compile(r"(?<=....[st])ion$"), ""),  # corruption -> corrupt
-    (re.compile(r"(?<=.....)(?:ment|ate?|err?|or|enc[ey]|ent)$"), ""),  # scheduler -> schedul
-    (re.compile(r"(?<=..[^e])(?<!^don)e$"), ""),  # schedule -> schedul, but not free or done
-    (re.compile(r"(?<=..)([glmnprt])\1$"), r"\1"),  # dropp -> drop
-)
-"""The stemmer: each suffix and its replacement. The lookbehinds keep short words whole.
-
-All rules apply, in this order, so that "cancellations" and "cancelled" both become "cancel".
-"""
+_stem: Final = functools.lru_cache(maxsize=4096)(snowballstemmer.stemmer("english").stemWord)
 
 Word = frozenset[str]
 """The terms that stand for one word: its stem, and one for each of its sets of synonyms."""
 
 Phrase = tuple[str, ...]
 """The stems of consecutive words."""
-
-
-@functools.lru_cache(maxsize=4096)
-def _stem(word: str) -> str:
-    for suffix, replacement in _SUFFIX_RULES:
-        word = suffix.sub(replacement, word)
-    return word
 
 
 def _stems(text: str) -> Phrase:
@@ -108,48 +86,37 @@ class TextIndex:
     """Ranks documents, each of which is a list of words."""
 
     def __init__(self, documents: Sequence[Sequence[Word]]) -> None:
-        self._term_counts = [Counter(chain.from_iterable(words)) for words in documents]
-        total_length = sum(counts.total() for counts in self._term_counts)
-        self._mean_length = total_length / max(1, len(documents))
+        import bm25s  # It loads SciPy, which a search for a log's errors does not need.
+
+        terms = [list(chain.from_iterable(words)) for words in documents]
+        self._documents = [set(own) for own in terms]
+        self._bm25 = bm25s.BM25(k1=SATURATION)
+        self._bm25.index(terms, show_progress=False)
 
     def search(self, query: Iterable[Word]) -> list[Hit]:
         """Return the documents that have any of these words, best first."""
-        word_rarities = {word: self._rarity(word) for word in query}
-        query_terms = chain.from_iterable(word_rarities)
-        term_rarities = {term: self._rarity([term]) for term in query_terms}
-        query_rarity = sum(word_rarities.values())
+        rarities = {word: self._rarity(word) for word in query}
+        if not rarities:
+            return []
+        # A set's order differs between processes, and the rounding of a sum depends on it.
+        scores = self._bm25.get_scores(sorted(chain.from_iterable(rarities)))
 
         hits = []
-        for document, counts in enumerate(self._term_counts):
-            matched = [word for word in word_rarities if _has_any(counts, word)]
+        for document, terms in enumerate(self._documents):
+            matched = [word for word in rarities if word & terms]
             if not matched:
                 continue
-            matched_rarity = sum(word_rarities[word] for word in matched)
             hit = Hit(
                 document=document,
-                score=self._score(counts, matched, term_rarities),
-                coverage=matched_rarity / query_rarity,
-                is_complete=len(matched) == len(word_rarities),
+                score=float(scores[document]),
+                coverage=sum(rarities[word] for word in matched) / sum(rarities.values()),
+                is_complete=len(matched) == len(rarities),
             )
             hits.append(hit)
         return sorted(hits, key=lambda hit: -hit.score)
 
-    def _score(self, counts: Counter[str], words: list[Word], rarities: dict[str, float]) -> float:
-        """Return the BM25 score of the document with these counts, for these words of a query."""
-        length_factor = 1 - LENGTH_WEIGHT + LENGTH_WEIGHT * counts.total() / self._mean_length
-        term_scores = []
-        for term in chain.from_iterable(words):
-            count = counts[term]
-            term_scores.append(rarities[term] * count / (count + SATURATION * length_factor))
-        # A set's order differs between processes. The result of ``fsum`` does not depend on it.
-        return math.fsum(term_scores)
-
-    def _rarity(self, terms: Iterable[str]) -> float:
-        """Return the inverse document frequency of having any of these terms."""
-        with_term = sum(1 for counts in self._term_counts if _has_any(counts, terms))
-        without_term = len(self._term_counts) - with_term
-        return math.log(1 + (without_term + 0.5) / (with_term + 0.5))
-
-
-def _has_any(counts: Counter[str], terms: Iterable[str]) -> bool:
-    return any(term in counts for term in terms)
+    def _rarity(self, word: Word) -> float:
+        """Return the inverse document frequency of having any of a word's terms."""
+        with_word = sum(1 for terms in self._documents if word & terms)
+        without_word = len(self._documents) - with_word
+        return math.log(1 + (without_word + 0.5) / (with_word + 0.5))

@@ -24,11 +24,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _load_and_perform(argv: Sequence[str] | None) -> int:
-    from kvpoll.commands.encoding import restart_in_utf8_mode
     from kvpoll.spec.bad_input import BadInput
 
-    if argv is None:
-        restart_in_utf8_mode()
     try:
         from kvpoll.commands.verbs import perform
     except BadInput as error:

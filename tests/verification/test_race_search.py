@@ -38,7 +38,7 @@ def searched(capsys, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("half", "found"), [("tuning", 91), ("held_out", 39)])
+@pytest.mark.parametrize(("half", "found"), [("tuning", 92), ("held_out", 39)])
 def test_a_fitting_race_is_among_the_first_five(searched, half, found):
     """The held-out count is the figure in reports/results/diagnosis.md."""
     missed = {}
@@ -106,7 +106,7 @@ def test_a_log_line_or_an_unrelated_word_gets_no_race(searched, text):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("searched")
-@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 14, 3), ("held_out", 4, 5)])
+@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 15, 3), ("held_out", 4, 5)])
 def test_likely_races_for_real_titles(capsys, half, right, wrong):
     """These counts are the figures in reports/results/diagnosis.md."""
     counts = Counter()

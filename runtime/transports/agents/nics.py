@@ -53,7 +53,7 @@ def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
     found: object = given.strip() if isinstance(given, str) else given
     if isinstance(found, str) and (found.startswith("{") or found.endswith(".json")):
         try:
-            text = found if found.startswith("{") else file_limits.SETTINGS.read(Path(found))
+            text = found if found.startswith("{") else file_limits.SETTINGS.text(Path(found))
             found = json.loads(text)
         except (OSError, ValueError, RecursionError) as error:
             raise TransportError(

@@ -3,7 +3,7 @@
 Read in this order:
 
 * ``verbs`` lists the subcommands, and turns errors into exit statuses.
-* ``screen`` prints, and ``encoding`` makes that safe in any locale.
+* ``screen`` prints.
 * ``options``, ``plan`` and ``real`` hold the options that subcommands share, and ``verdict`` the
   output that they share.
 * Each subcommand is the module of its name. ``run`` continues in ``seeds`` and ``engine``, ``up``

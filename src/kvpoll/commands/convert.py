@@ -18,7 +18,7 @@ from kvpoll.sim.inputs.scenario import load_scenario
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.migrations import stores
 from kvpoll.spec import file_limits
-from kvpoll.spec.file_access import encoded_for, reading
+from kvpoll.spec.file_access import decoded, encoded_for, reading
 from kvpoll.spec.migrations.spec_files import IN_PYTHON, SpecFile
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
@@ -107,7 +107,7 @@ def _finding(path: Path, folder: Path) -> dict[str, str]:
     try:
         with reading(path) as file:
             first_line = file.readline(file_limits.FINDING_HEADER.size_max)
-            header = read_header(first_line.decode(errors="replace"), f"{path}:1")
+            header = read_header(decoded(first_line, path), f"{path}:1")
             if "kvpoll_fuzz" not in header:
                 raise BadInput(f"{path}: a trace needs no conversion; use it as it is")
             events = file.read()

@@ -93,11 +93,13 @@ def _read_folder(diagnosis: Diagnosis, name: str, screen: Screen) -> None:
     files = sorted(path for path in Path(name).rglob("*") if path.is_file())
     logs = [path for path in files if not is_binary(path)]
     if not logs and diagnosis.is_empty:
-        raise BadInput(f"{name}: the folder has no text or gzip file; name one with logs")
+        raise BadInput(
+            f"{name}: the folder has no UTF-8 text or gzip file; name one with logs, in UTF-8"
+        )
     if len(logs) < len(files):
         screen.warn(
             f"{name}: left out {plural(len(files) - len(logs), 'binary file')}; "
-            "only text and gzip are read"
+            "only UTF-8 text and gzip are read"
         )
     for path in logs:
         try:

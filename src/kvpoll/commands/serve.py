@@ -109,8 +109,6 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _read_token(path: Path) -> str:
     try:
-        return file_limits.CREDENTIAL.read(path).decode("utf-8-sig").strip()
+        return file_limits.CREDENTIAL.text(path).strip()
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
-    except UnicodeDecodeError:
-        raise BadInput(f"{path}: is not text; a token on one line was expected") from None

@@ -20,7 +20,7 @@ from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.symptoms import symptom
-from kvpoll.spec.file_access import create_text, reading, require_no_input, unpacked_name
+from kvpoll.spec.file_access import ENCODING, create_text, reading, require_no_input, unpacked_name
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
 
@@ -169,7 +169,7 @@ def _is_trace(path: Path) -> bool:
     """Whether a file is a trace, which begins with a JSON object as no TOML file does."""
     try:
         with reading(path) as file:
-            return file.read(1) == b"{"
+            return file.read(4).decode(ENCODING, "replace").startswith("{")
     except OSError:
         return False
 

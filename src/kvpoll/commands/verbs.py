@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import io
 import os
 import sys
 import traceback
@@ -20,7 +21,6 @@ from importlib import import_module
 from typing import Final, Protocol, cast
 
 from kvpoll import __version__
-from kvpoll.commands.encoding import escape_unprintable
 from kvpoll.commands.options import Paragraphs, Parser
 from kvpoll.commands.screen import (
     BAD_INPUT,
@@ -128,7 +128,8 @@ class Subcommand(Protocol):
 
 def perform(words: list[str]) -> int:
     """Execute a command line and return the exit status. Only KeyboardInterrupt is passed on."""
-    escape_unprintable()
+    if isinstance(sys.stdout, io.TextIOWrapper):  # The locale may lack a character of a title.
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         return _interruptibly(words)
     except BadInput as error:

@@ -19,7 +19,7 @@ from typing import Any
 from kvpoll.judge.sglang import PROFILE
 from kvpoll.judge.sglang_trace import read_line
 from kvpoll.spec import file_limits
-from kvpoll.spec.file_access import is_gzipped, note_input
+from kvpoll.spec.file_access import decoded, is_gzipped, note_input
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import VERSIONS, decoder
 
@@ -72,15 +72,16 @@ class Trace:
         SGLang's first line is an event, and is put back.
         """
         line = next((line for line in self._lines if line.strip()), b"")
+        text = decoded(line, self.name)
         try:
-            fields = json.loads(line)
+            fields = json.loads(text)
         except (ValueError, RecursionError):
             fields = None
         if isinstance(fields, dict) and fields.get("kvpoll_trace") in VERSIONS:
             return fields
         if isinstance(fields, dict) and fields.keys() >= {"seq", "ev"}:
             self.format = "sglang"
-            self._lines = itertools.chain([line], self._lines)
+            self._lines = itertools.chain([text.encode()], self._lines)
             return {"profile": PROFILE}
         raise BadInput(
             f'{self.name}:1: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}'

@@ -601,7 +601,7 @@ def test_a_trace_that_cannot_be_repeated_is_refused(tell: Any) -> None:
     Path("other.jsonl").write_bytes(b"\xff\xfe")
     assert_refused(
         tell("replay", "other.jsonl"),
-        "other.jsonl:1: is not UTF-8 text; a kvpoll trace was expected",
+        "other.jsonl:1: is not UTF-8 text; save it as UTF-8, or use `iconv -f ITS_ENCODING -t UTF-8`",
     )
 
 

@@ -11,15 +11,11 @@ from support import processes
 from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario import find
 
-ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+C_LOCALE = {"LC_ALL": "C"}
+"""Python switches to its UTF-8 mode there."""
+
+ASCII = C_LOCALE | {"PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 TITLE = "Zoë 预填充"
-PROGRAM = "program"
-LIBRARY = "library"
-RESTARTED = "restarted"
-"""The program after it has restarted itself in UTF-8 mode, which it does before it reads its
-arguments.
-"""
-CALLS_MAIN = "import sys; from kvpoll.cli import main; sys.exit(main(sys.argv[1:]))"
 BUG = "--profile before-sglang-24772"
 
 
@@ -32,42 +28,26 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("mine.toml").write_text(f'title = "{TITLE}"\n', encoding="utf-8")
 
 
-def run(line: str, how: str = RESTARTED, **more: str) -> tuple[int, bytes, bytes]:
-    words = line.split()
-    command = (
-        processes.python("-c", CALLS_MAIN, *words) if how == LIBRARY else processes.kvpoll(*words)
-    )
-    variables = ASCII | more | ({"PYTHONUTF8": "1"} if how == RESTARTED else {})
-    done = processes.run(command, status=None, variables=variables, forked=how == RESTARTED)
-    return (
-        done.returncode,
-        done.stdout.encode(errors="surrogateescape"),
-        done.stderr.encode(errors="surrogateescape"),
-    )
+def run(line: str, locale: dict[str, str] = C_LOCALE) -> tuple[int, bytes, bytes]:
+    done = processes.run(processes.kvpoll(*line.split()), status=None, variables=locale)
+    return done.returncode, done.stdout.encode(), done.stderr.encode()
 
 
-@pytest.mark.parametrize(
-    ("line", "how"),
-    [
-        ("run é.toml", RESTARTED),
-        (f"reproduce é.toml {BUG}", RESTARTED),
-        ("list defects --defect mine.toml", PROGRAM),
-    ],
-)
-def test_a_title_is_printed(line: str, how: str) -> None:
-    status, out, err = run(line, how)
+@pytest.mark.parametrize("line", ["run é.toml", "list defects --defect mine.toml"])
+def test_a_title_is_printed(line: str) -> None:
+    status, out, err = run(line)
     assert (status, err) == (0, b"") and TITLE.encode() in out
 
 
 @pytest.mark.parametrize("terminal", [{}, {"FORCE_COLOR": "1"}])
-def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(
+def test_without_utf8_mode_a_title_is_escaped(
     terminal: dict[str, str],
 ) -> None:
-    status, out, _ = run("run é.toml", LIBRARY, **terminal)
-    assert status == 0 and rb"Zo\xeb \u9884" in out and "kvpoll run 'é.toml'".encode() in out
+    status, out, _ = run("run é.toml", ASCII | terminal)
+    assert status == 0 and rb"Zo\xeb \u9884" in out
 
 
-@pytest.mark.parametrize("how", [RESTARTED, pytest.param(LIBRARY, marks=pytest.mark.slow)])
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "status"),
     [
@@ -75,8 +55,8 @@ def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(
         ("explore ü.toml --profile reference+abort-undoes-success --out ö", 1),
     ],
 )
-def test_a_written_scenario_can_be_read_back(how: str, line: str, status: int) -> None:
-    assert run(line, how)[::2] == (status, b"")
+def test_a_written_scenario_can_be_read_back(line: str, status: int) -> None:
+    assert run(line)[::2] == (status, b"")
     assert main(["run", str(next(Path("ö").iterdir()))]) == 1
 
 
@@ -93,18 +73,16 @@ def test_a_path_inside_a_scenario_is_found() -> None:
     Path("load.toml").write_text(
         'title = "x"\n[workload]\nkind = "mooncake"\npath = "é.jsonl"\n', encoding="utf-8"
     )
-    assert run("run load.toml", PROGRAM)[::2] == (0, b"")
+    assert run("run load.toml")[::2] == (0, b"")
 
 
-def test_a_program_that_calls_main_is_told_how_to_open_such_a_path() -> None:
+def test_without_utf8_mode_the_error_says_how_to_open_such_a_path() -> None:
     assert main(["run", "é.toml", "--record", "trace.jsonl"]) == 0
-    status, _, err = run("replay trace.jsonl", LIBRARY)
+    status, _, err = run("replay trace.jsonl", ASCII)
     assert status == 2 and err.endswith(b"set PYTHONUTF8=1\n")
 
 
-@pytest.mark.parametrize(
-    "line", ["é", "list é", "doctor é", "up --kill é", "serve --token-file é", "bench é"]
-)
+@pytest.mark.parametrize("line", ["é", "serve --token-file é"])
 def test_a_bad_argument_is_quoted_as_it_was_typed(line: str) -> None:
-    status, _, err = run(line, PROGRAM if line == "é" else RESTARTED)
+    status, _, err = run(line)
     assert (status, err.count(b"\n")) == (2, 1) and "é".encode() in err

@@ -106,7 +106,7 @@ def test_a_value_that_cannot_be_translated_is_refused_by_its_name(bad):
         from_vllm({"transport": "nixl"} | bad)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_every_form_gives_a_gpu_its_nics(tmp_path, encoding):
     (path := tmp_path / "my nics.json").write_text(
         json.dumps(TABLE, indent=1), encoding, newline="\r\n"

@@ -122,7 +122,7 @@ def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_
     known = ["--cases", 60, "--known", path := tmp_path / "known.json"]
     assert fuzzer.command(*words_for("Leaks", tmp_path, *known, "--update-known")).status == 0
     path.write_text(
-        path.read_text().replace('"needs"', '"note": "für später", "needs"'), encoding="utf-16"
+        path.read_text().replace('"needs"', '"note": "für später", "needs"'), encoding="utf-8-sig"
     )
     assert fuzzer.command(*words_for("Leaks", tmp_path, *known, "--seed", 1)).status == 0
     status, out = fuzzer.command(*words_for("LeaksAndFreesEarly", tmp_path, *known, "--json"))

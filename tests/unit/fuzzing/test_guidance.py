@@ -89,7 +89,7 @@ def test_a_corpus_loses_only_cases_that_have_run_and_add_nothing(fuzzer, tmp_pat
     save_corpus(
         path := tmp_path / "corpus.json", Correct.title, [redundant, useful, unsupported, late]
     )
-    path.write_text(path.read_text(), encoding="utf-16", newline="\r\n")
+    path.write_text(path.read_text(), encoding="utf-8-sig", newline="\r\n")
     fuzzer.fuzz(Correct, cases=2, corpus=path)
     with pytest.raises(BadInput, match="give each its own file"):
         fuzzer.fuzz(LeaksInOneStep, cases=1, corpus=path)

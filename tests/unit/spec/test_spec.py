@@ -457,7 +457,7 @@ def test_a_missing_file_is_refused(tmp_path: Path) -> None:
 
 def test_a_binary_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "binary.toml").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(BadInput, match=":1: is not UTF-8 text; a TOML file was expected"):
+    with pytest.raises(BadInput, match=":1: is not UTF-8 text; save it as UTF-8"):
         Source(tmp_path / "binary.toml")
 
 

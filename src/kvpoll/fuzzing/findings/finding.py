@@ -23,7 +23,7 @@ from kvpoll.fuzzing.findings.symptoms import Symptom, symptoms
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.player import Run, bounds_of
 from kvpoll.spec import file_limits
-from kvpoll.spec.file_access import encoded_for, reading
+from kvpoll.spec.file_access import decoded, encoded_for, reading
 from kvpoll.spec.invariants import INVARIANTS, Bounds
 from kvpoll.spec.limit_scale import how_to_raise
 from kvpoll.spec.source import BadInput
@@ -38,6 +38,8 @@ FORMATS: Final = (1, 2, 3, 4, 5, 6)
 5. faults of any library call, and further options.
 6. held threads.
 """
+
+NON_ASCII: Final = bytes(range(0x80, 0x100))
 
 LOGS_SHOWN: Final = 4
 NAME_CHARS_MAX: Final = 160
@@ -258,7 +260,8 @@ def _read_first_value(path: Path) -> object:
     try:
         with reading(path) as file:
             data = file.read(size_max)
-        text = data.decode(json.detect_encoding(data), "replace")
+        # The limit may have cut a character of an event in two.
+        text = decoded(data.rstrip(NON_ASCII), path)
         value, _ = json.JSONDecoder().raw_decode(text.lstrip())
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}") from None

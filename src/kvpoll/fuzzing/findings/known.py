@@ -88,7 +88,7 @@ def load_known(path: Path) -> Known:
     """Read a file of known findings. Raises BadInput."""
     remedy = "write it with `kvpoll fuzz BACKEND --known FILE --update-known`"
     try:
-        known = _decode(path, file_limits.KNOWN_FINDINGS.read(path))
+        known = _decode(path, file_limits.KNOWN_FINDINGS.text(path))
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; {remedy}") from None
     except BadInput:
@@ -102,10 +102,10 @@ def load_known(path: Path) -> Known:
     return known
 
 
-def _decode(path: Path, data: bytes) -> Known:
-    if not data.strip():
+def _decode(path: Path, text: str) -> Known:
+    if not text.strip():
         return Known(FORMATS[-1], [])
-    document = json.loads(data)
+    document = json.loads(text)
     # Check the format first: a newer file would otherwise be reported as malformed.
     if isinstance(document, dict) and document.get("kvpoll_known", 1) not in FORMATS:
         raise BadInput(

@@ -53,10 +53,10 @@ def load_corpus(path: Path) -> Stored:
     try:
         path.resolve().parent.mkdir(parents=True, exist_ok=True)
         path.open("a+b").close()
-        data = file_limits.CORPUS.read(path)
-        if not data.strip():
+        text = file_limits.CORPUS.text(path)
+        if not text.strip():
             return Stored(kvpoll_corpus=FORMAT)
-        document = json.loads(data)
+        document = json.loads(text)
         _check_format(document, path)
         return msgspec.convert(document, Stored)
     except OSError as error:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from kvpoll.spec import file_limits, recording
-from kvpoll.spec.file_access import is_gzipped, note_input
+from kvpoll.spec.file_access import is_gzipped, note_input, refuse_wide_text
 from kvpoll.spec.recording import Header
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import DECODER, Marked
@@ -56,7 +56,11 @@ def read_header(path: Path) -> Header | None:
     try:
         with _open(path) as file:
             lines = iter(lambda: file.readline(HEADER_BYTES_MAX), b"")
-            fields = json.loads(next(filter(_content, lines), b""))
+            line = next(filter(_content, lines), b"")
+        refuse_wide_text(line, path)
+        fields = json.loads(line)
+    except BadInput:
+        raise
     except PermissionError as error:
         remedy = "run this as a user who may read the recordings"
         raise BadInput(f"{path}: cannot be read: {error.strerror}; {remedy}") from None

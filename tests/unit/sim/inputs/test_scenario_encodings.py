@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from pathlib import Path
 
 import pytest
@@ -20,19 +19,11 @@ def read(folder: Path, data: bytes) -> Scenario:
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize(
-    ("mark", "encoding"),
-    [
-        (b"", "utf-8"),
-        (codecs.BOM_UTF8, "utf-8"),
-        (codecs.BOM_UTF16_LE, "utf-16-le"),
-        (codecs.BOM_UTF16_BE, "utf-16-be"),
-    ],
-)
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_encoding_and_line_ending_do_not_change_it(
-    tmp_path: Path, mark: bytes, encoding: str, newline: str
+    tmp_path: Path, encoding: str, newline: str
 ) -> None:
-    saved = read(tmp_path, mark + TEXT.replace("\n", newline).encode(encoding))
+    saved = read(tmp_path, TEXT.replace("\n", newline).encode(encoding))
     assert saved.source.text == TEXT and saved.timing.hostile_s == 20
 
 

@@ -128,7 +128,6 @@ FILES = {
 PACKINGS = {
     "plain": str.encode,
     "gzip": lambda text: gzip.compress(text.encode("utf-8-sig")),
-    "utf-16": lambda text: text.encode("utf-16"),
 }
 
 

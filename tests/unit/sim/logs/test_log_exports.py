@@ -72,7 +72,7 @@ def test_the_wrapper_changes_no_answer(answer, monkeypatch, form, is_large):
         monkeypatch.setattr(exports, "VALUE_CHARACTERS_MAX", 2 * max(map(len, CRASHED)))
         monkeypatch.setattr(exports, "BATCH", 7)
     for lines, errors in ((CRASHED, ["ValueError: Unexpected poll case: 4"]), (SURVIVED, [])):
-        found = answer(FORMS[form](lines), "utf-16" if is_large else "utf-8-sig")
+        found = answer(FORMS[form](lines), "utf-8-sig")
         assert [each["text"] for each in found["first_errors"]] == errors
         assert found == answer("\n".join(lines))
 

@@ -437,7 +437,7 @@ def test_a_message_that_several_races_share_names_none_until_another_error_tells
 
 def test_a_folder_may_hold_other_files_and_stand_beside_a_message(listed):
     Path("logs").mkdir()
-    assert "no text or gzip file" in listed("logs", status=2)
+    assert "no UTF-8 text or gzip file" in listed("logs", status=2)
     for name, data in {
         "a.zip": b"PK\x03\x04",
         "core": b"ELF\0\0\0\0 Bus error",
@@ -471,7 +471,6 @@ FORMS = {
     ),
     "gzip": lambda text: gzip.compress(text[:9000].encode()) + gzip.compress(text[9000:].encode()),
     "copied from a page": lambda text: text.replace(" ", "\xa0").encode(),
-    "utf-16": lambda text: text.encode("utf-16"),
     "bad bytes": lambda text: b"\xff\0" + text.encode().rstrip(),
 }
 
