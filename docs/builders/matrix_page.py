@@ -33,6 +33,7 @@ from kvpoll.sim.explorer.explore import UNENDED
 from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.invariants.coverage import scopes
 from kvpoll.spec.protocol import REFERENCE
 
 Columns = Mapping[str, Sequence[Result]]
@@ -137,7 +138,7 @@ def _table(results: Columns, columns: Sequence[str], recorded: Sequence[str]) ->
     headings = [column.replace("sglang-", "") for column in columns]
     yield from compact_table(["", *headings], rows)
     yield ""
-    yield f"{', '.join(CLOCKED)} need a clock, so they are checked only in timed simulations."
+    yield f"{', '.join(CLOCKED)} need a clock, so only timed simulations check them in full."
     for note, number in notes.numbers.items():
         yield f"\n[{number}] {note}."
 
@@ -163,7 +164,8 @@ def _cell(results: Sequence[Result], invariant: str, notes: Footnotes) -> str:
 
 def _why_unchecked(explored: Sequence[Result], invariant: str) -> str:
     if invariant in CLOCKED:
-        return f"there is no run in which {CLOCKED[invariant]}"
+        scope = scopes()[invariant]
+        return f"no run has {scope.unit} {scope.subject}"
     # Without its details in parentheses, a reason is the same for many scenarios.
     reasons = {result["unjudged"][invariant].partition(" (")[0] for result in explored}
     if UNENDED in reasons:

@@ -10,9 +10,10 @@ from typing import Final
 
 from kvpoll.reports.drawing.timeline import Link, Timeline
 from kvpoll.spec import trace
+from kvpoll.spec.invariants.catalogue import Severity, with_severity
 from kvpoll.spec.trace import Pair
 
-ABOUT_PAGES: Final = ("S1", "S5")
+ABOUT_PAGES: Final = with_severity(Severity.WRONG_KV, Severity.LATE_WRITE)
 
 REPORTED_BY: Final = {
     "R1": (trace.Surveyed, "never released"),

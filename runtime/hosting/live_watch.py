@@ -13,9 +13,10 @@ alone, not from the room's state machine, so it catches a defect that frees page
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from kvpoll.spec.invariants import Bounds, Watch
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.trace import (
     Addressed,
     Fenced,
@@ -27,8 +28,6 @@ from kvpoll.spec.trace import (
 )
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
-
-JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", "L7", "R2", "R3")
 
 
 class LiveWatch(Watch):
@@ -45,7 +44,7 @@ class LiveWatch(Watch):
         self._presumed: PresumedWrites | None = None
         # This subscriber comes first, so that S1 checks a release against the writes that are left.
         stream.subscribe(Released, self._before_release)
-        super().__init__(stream, bounds._replace(is_real=True), JUDGED)
+        super().__init__(stream, bounds._replace(is_real=True), observed_by(Observer.SERVING_RANK))
         stream.subscribe(Violated, violated)
 
     def presumed(self, rank: Receiver) -> PresumedWrites:

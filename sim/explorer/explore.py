@@ -15,9 +15,9 @@ from kvpoll.sim.explorer.budget import fault_mark
 from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
 from kvpoll.sim.explorer.faults import add_faults
 from kvpoll.sim.explorer.gaps import Gap, gaps_of, supported
-from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
+from kvpoll.sim.explorer.judges import judges
 from kvpoll.sim.explorer.moves import Cluster
-from kvpoll.sim.explorer.properties import PROMPT, STORM, liveness_violations
+from kvpoll.sim.explorer.properties import STORM, liveness_violations
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
 from kvpoll.sim.explorer.reductions import ALL, DEPTH_FIRST_ONLY, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.schedule import plan_faults
@@ -29,6 +29,7 @@ from kvpoll.sim.simulator.defect_errors import blaming_rows
 from kvpoll.sim.simulator.ordered import Ask, asks_of
 from kvpoll.spec.evidence.liveness import NeverHealed
 from kvpoll.spec.invariants import INVARIANTS, Invariant
+from kvpoll.spec.invariants.catalogue import TimeTrait, with_trait
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
@@ -184,7 +185,8 @@ def _without_timed_waits(explored: Explored, protocol: Protocol) -> Explored:
     timed = tuple(
         name
         for name, broken in explored.broken.items()
-        if name in PROMPT and counterexample.ends_in_time(protocol, explored, broken)
+        if name in with_trait(TimeTrait.PROMPT)
+        and counterexample.ends_in_time(protocol, explored, broken)
     )
     if not timed:
         return explored
@@ -369,8 +371,8 @@ def _unjudged(
             continue
         handled = frozenset(invariant.monitor.handles)
         wanted = (handled - COMMONPLACE) or handled
-        if name in NOT_JUDGED:
-            reasons[name] = NOT_JUDGED[name]
+        if invariant.needs_clock:
+            reasons[name] = invariant.needs_clock
         elif not emitted & wanted and name not in INVARIANTS:
             reasons[name] = (
                 "nothing that it judges happens here "

@@ -15,26 +15,19 @@ from kvpoll.sim.explorer.aims import Aim, FaultPlan
 from kvpoll.sim.explorer.schedule import Translation, computing_s
 from kvpoll.sim.explorer.waits import patience_of
 from kvpoll.sim.inputs.scenario import Scenario
+from kvpoll.spec.invariants.catalogue import TimeTrait, with_trait
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.statemachine.decisions import sends_again
 
 ALL: Final = ("*",)
 """In place of a list of invariants: all of them, also the user's."""
 
-OF_TOMBSTONES: Final = ("S2", "S4", "S12", "R1", "R2")
-"""The invariants that depend on whether an ended room is still remembered."""
-
-OF_HEALTHY_REQUESTS: Final = ("L8", "L11")
-"""Those that forbid a failure. Without a clock, a fault excuses every failure after it."""
-
-OF_RETRIES: Final = ("L9", "O2")
-"""Those whose bound of seconds a rank can miss while it waits for a retry or a heartbeat."""
-
-TIMED: Final = ("S6", "S9", "L1", "L2", "L4", "L8", "L9", "L11", "R1", "O2")
-"""Those with a time bound. Without a clock, they only say that something happens in the end."""
-
-STALLS: Final = frozenset({"S6", "L1", "L2", "L4", "L9"})
-"""Where one of these breaks, a request waits until a retry or a deadline ends it."""
+OF_TOMBSTONES: Final = with_trait(TimeTrait.TOMBSTONES)
+OF_HEALTHY_REQUESTS: Final = with_trait(TimeTrait.RECENT_FAULTS)
+OF_RETRIES: Final = with_trait(TimeTrait.RETRIES)
+OF_PROBES: Final = with_trait(TimeTrait.PROBES)
+TIMED: Final = with_trait(TimeTrait.BOUNDED)
+STALLS: Final = frozenset(with_trait(TimeTrait.STALLS))
 
 
 class Gap(NamedTuple):
@@ -85,7 +78,9 @@ def gaps_of(
     if not scenario.timing.tick_s:
         gaps += _in_workload(scenario, profile)
         gaps += _in_time_bounds(scenario, protocol, profile, broken)
-    gaps.append(Gap("whether decode reports a peer whose requests all fail needs a run", ("O2",)))
+    for invariant in protocol.invariants.values():
+        if invariant.needs_run:
+            gaps.append(Gap(invariant.needs_run, (invariant.id,)))
     found = []
     for gap in dict.fromkeys(gaps):
         names = protocol.invariants if gap.invariants == ALL else gap.invariants
@@ -108,7 +103,7 @@ def _in_probes(scenario: Scenario) -> Iterator[Gap]:
     shapes = (scenario.topology.prefill, scenario.topology.decode)
     has_replicas = any(shape.count * shape.sizes.dp > 1 for shape in shapes)
     if has_replicas and scenario.timing.probes > 1:
-        yield Gap("the explorer sends one probe, which reaches only one replica", ("L4", "O2"))
+        yield Gap("the explorer sends one probe, which reaches only one replica", OF_PROBES)
 
 
 def _in_fault(translation: Translation) -> Iterator[Gap]:

@@ -23,16 +23,6 @@ from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant, Monitor
 from kvpoll.spec.invariants.coverage import CALLS, Coverage, SearchTally, Tally
 from kvpoll.spec.trace import Violated
 
-NOT_JUDGED: Final = {
-    "R3": "a rate needs a clock; only a storm that never ends is found",
-    "L5": "overdue timers need a clock",
-    "L6": "how long a step waits needs a clock",
-    "L7": "which of two timers is longer needs a clock",
-    "L10": "how long ago a fault has ended needs a clock",
-    "L12": "how long a request outlives its client needs a clock",
-}
-"""The invariants that need a clock, with the reason. Only the simulator checks them."""
-
 _NOT_STATE: Final = ("bounds", "_report", "_wake", "due")
 """The attributes of a monitor that are no part of its state."""
 
@@ -154,7 +144,7 @@ def judges(
         Judge(invariant.monitor, bounds)
         for name, invariant in known.items()
         if invariant.monitor is not None
-        and name not in NOT_JUDGED
+        and not invariant.needs_clock
         and (only is None or name in only)
     ]
 

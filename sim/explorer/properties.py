@@ -3,8 +3,8 @@
 A violation is *pending* for a timed monitor (``judges.py``) if the monitor would report it when
 time passed and nothing else happened. If the same violation stays pending for ever in some fair
 behaviour, no bound can be met: the invariant is violated, and that behaviour is the counterexample.
-Invariants with a bound of seconds (``PROMPT``) must not depend on a timeout, so they are checked
-without the deadline moves, unless the search has a clock.
+Invariants with a bound of seconds (``TimeTrait.PROMPT``) must not depend on a timeout, so they are
+checked without the deadline moves, unless the search has a clock.
 
 A rate needs a clock too. But a cycle of messages that waits for no timer breaks any limit on it.
 """
@@ -24,16 +24,10 @@ from kvpoll.sim.explorer.tables import Ints, Numbers
 from kvpoll.spec.evidence.liveness import NeverHealed
 from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.evidence.upkeep import EndlessExchange, NeverIdle
-
-PROMPT: Final = ("L2", "S6", "L9")
-"""The invariants with a bound of seconds. They must hold without any deadline passing, and without
-another fault.
-"""
+from kvpoll.spec.invariants.catalogue import TimeTrait, with_trait
 
 STALL: Final = "L9"
-"""The invariant in ``PROMPT`` whose bound exceeds the pause between two lookups, so retries are
-allowed for it.
-"""
+"""This prompt invariant allows retries, since its bound exceeds the pause between two lookups."""
 
 RECOVER: Final = "L4"
 
@@ -170,7 +164,7 @@ def _find_lasso(
 ) -> Broken | None:
     """Return a fair behaviour in which an obligation stays open for ever, if there is one."""
     owing = np.concatenate([obligation.owing, np.zeros(fair.graph.states - len(rows), np.bool_)])
-    is_prompt = obligation.invariant in PROMPT and not search.system.has_clock
+    is_prompt = obligation.invariant in with_trait(TimeTrait.PROMPT) and not search.system.has_clock
     allows_retries = obligation.invariant == STALL
     allowed = _prompt_moves(search, allows_retries) if is_prompt else None
     lasso = fair.leads_to(owing, ~owing, allowed)

@@ -20,12 +20,12 @@ from kvpoll.sim.outcomes.run_checks import fault_name
 from kvpoll.sim.outcomes.samples import among_examples
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
 from kvpoll.sim.outcomes.steps import steps_of
-from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.evidence.rendering import Evidence, Remark
 from kvpoll.spec.file_access import create_text
 from kvpoll.spec.invariants import Invariant
+from kvpoll.spec.invariants.catalogue import symptom_of
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Pair
@@ -95,7 +95,8 @@ class Violation:
         """
         seen = self.evidence.plain(names, pulls=pulls)
         title = self.invariant if self.name == self.invariant else f"{self.invariant} ({self.name})"
-        symptom = f": {SYMPTOMS[self.invariant]}" if self.invariant in SYMPTOMS else ""
+        words = symptom_of(self.invariant)
+        symptom = f": {words}" if words else ""
         where = "" if self.t is None else f" at {self.t:,.3f} s on {self.node}"
         return f"{title} is violated{symptom}\n  required: {self.sentence}\n  seen{where}: {seen}"
 

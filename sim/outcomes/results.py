@@ -9,6 +9,7 @@ from typing import Any, Final
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.scenario import ANY, Expectation
 from kvpoll.sim.simulator.run import Outcome
+from kvpoll.spec.invariants.catalogue import INVARIANTS
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.trace import Violated
 
@@ -97,7 +98,8 @@ def by_importance(broken: Sequence[str], about: Sequence[str]) -> list[str]:
     """
     primary = [name for name in about if name in broken]
     others = [name for name in broken if name not in about]
-    return primary + sorted(others, key=lambda name: name in ("O1", "O2"))
+    reporting = [each.id for each in INVARIANTS.values() if each.klass == "observability"]
+    return primary + sorted(others, key=lambda name: name in reporting)
 
 
 def as_object(outcome: Outcome, expected: Expectation | None) -> dict[str, Any]:

@@ -72,7 +72,7 @@ def test_the_page_of_the_matrix_is_current() -> None:
     assert page == matrix_page.page(COMMITTED)
 
 
-MAY_NOT_APPLY = {"S2", "S7", "L2", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "L12", "R2", "R3"}
+MAY_NOT_APPLY = {"S2", "S7", "L2", "L3", "L4", "L11", "R2", *matrix.CLOCKED}
 
 
 @pytest.mark.parametrize(

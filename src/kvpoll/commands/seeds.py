@@ -20,9 +20,10 @@ from kvpoll.sim.campaigns.seed_store import CRASHED, Record
 from kvpoll.sim.campaigns.seed_summary import section_summary, summary
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.outcomes.run_checks import conclude_seeds, unfired_in_seeds
-from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
+from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.evidence.rendering import from_json
+from kvpoll.spec.invariants.catalogue import symptom_of
 from kvpoll.spec.invariants.coverage import total_of
 
 
@@ -174,7 +175,7 @@ def _with_symptom(row: Record) -> Record:
     """A summary row of an invariant, with what went wrong before its repeat command."""
     counts = {key: value for key, value in row.items() if key != "repeat"}
     return counts | {
-        "what_went_wrong": SYMPTOMS.get(row["invariant"], "-"),
+        "what_went_wrong": symptom_of(row["invariant"]) or "-",
         "repeat": row["repeat"],
     }
 

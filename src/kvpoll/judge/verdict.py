@@ -13,6 +13,7 @@ from kvpoll.judge.sglang import SglangChecker
 from kvpoll.judge.trace import Trace
 from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Coverage, Watch
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.invariants.coverage import unchecked
 from kvpoll.spec.own_rows import own_rows
 from kvpoll.spec.protocol import Profile, Protocol
@@ -20,19 +21,11 @@ from kvpoll.spec.rows import Row
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Pair, Stream, Violated
 
-ONE_RANK: Final = frozenset(
-    {"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"}
-)
-"""The invariants that can be checked on the events of one rank.
-
-The others need the traces of all ranks.
-"""
-
-BOTH_SIDES: Final = ONE_RANK | {"S1", "L2"}
-"""The invariants that can be checked on the events of prefill and decode, without the router's."""
-
-OBSERVABLE: Final[dict[bool | str, frozenset[str]]] = {True: ONE_RANK, "both": BOTH_SIDES}
-"""The invariants that a partial trace can show, by the field ``part`` of its header."""
+OBSERVERS: Final[dict[bool | str, tuple[Observer, ...]]] = {
+    True: (Observer.ONE_RANK,),
+    "both": (Observer.ONE_RANK, Observer.BOTH_SIDES),
+}
+"""What a partial trace can show, by the field ``part`` of its header."""
 
 PARTIAL_NOTES: Final[dict[Any, str]] = {
     True: "the trace covers only some ranks: invariants that compare ranks were not checked",
@@ -126,7 +119,7 @@ def _checks_for(
     part = trace.header.get("part", False)
     checked = set(INVARIANTS if only is None else only)
     if part:
-        checked &= OBSERVABLE[part]
+        checked &= set(observed_by(*OBSERVERS[part]))
     if "kvpoll_fuzz" in trace.header:
         named, bounds = _fuzzer_checks(trace)
         checked &= named

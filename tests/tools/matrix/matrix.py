@@ -49,13 +49,8 @@ MAIN: Final = "main"
 """The one bundled scenario that the matrix leaves out."""
 
 
-CLOCKED: Final = {
-    "L5": "an idle node is looked at",
-    "L6": "a scheduler waits",
-    "L7": "a deadline passes",
-    "R3": "a request is repeated",
-}
-"""The invariants that need a clock, so that only runs check them, and what such a run needs."""
+CLOCKED: Final = [each.id for each in INVARIANTS.values() if each.needs_clock or each.needs_run]
+"""The invariants that only runs can check in full."""
 
 
 class Task(NamedTuple):

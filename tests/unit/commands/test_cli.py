@@ -267,7 +267,9 @@ def test_run_tells_what_happened_and_how_to_repeat_it(tell: Any) -> None:
     ]
     assert lines[3:5] == ["holds: no invariant broke", "exactly as small expects"]
     assert lines[6] == "fault: dp override on R at 0.2 s"
-    assert re.match(r"checked \d+ of 29 invariants on 5 requests; not exercised: S2", lines[8])
+    assert re.match(
+        rf"checked \d+ of {len(INVARIANTS)} invariants on 5 requests; not exercised: S2", lines[8]
+    )
     assert lines[-2:] == ["to repeat:", "kvpoll run small.toml --profile reference --seed 3"]
     assert "events/s" not in told.out
 

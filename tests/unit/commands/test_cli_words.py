@@ -19,7 +19,6 @@ from kvpoll.commands.list import SECTIONS
 from kvpoll.commands.screen import Screen
 from kvpoll.commands.verbs import EXAMPLES, VERBS, parser_of, read
 from kvpoll.sim.campaigns.plan import MAIN, Plan
-from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.spec.invariants import INVARIANTS
 
 RACE = "sglang-24772 --profile before-sglang-24772"
@@ -35,10 +34,6 @@ def test_list_numbers_describes_every_row(capsys: pytest.CaptureFixture[str]) ->
         len(rows) >= 20
         and [row["name"] for row in rows if len((row["says"] or "").split()) < 5] == []
     )
-
-
-def test_every_invariant_has_its_own_symptom() -> None:
-    assert SYMPTOMS.keys() == INVARIANTS.keys() and len(set(SYMPTOMS.values())) == len(SYMPTOMS)
 
 
 @pytest.mark.slow
@@ -66,7 +61,7 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
         f"sglang#{n}" for n in (24772, 26912, 22901, 25125, 21299)
     ]
     for race, invariant in zip(races, ("S3", "R1", "S6", "L4", "S7"), strict=True):
-        assert f"- {SYMPTOMS[invariant]} ({invariant})" in race
+        assert f"- {INVARIANTS[invariant].symptom} ({invariant})" in race
         assert "breaks under before-" in race and "holds under after-" in race
     assert "(+" not in out and "events/s" not in out and "holds: no invariant broke" in out
 
@@ -78,14 +73,14 @@ def test_the_words_come_from_the_run_and_not_from_the_expectation(
         read(["reproduce", "sglang-22901", "--profile", "before-sglang-22901"]), Screen()
     )
     for broken, expected in (
-        ({"R1": row.outcome.violations["R1"]}, SYMPTOMS["R1"]),
+        ({"R1": row.outcome.violations["R1"]}, INVARIANTS["R1"].symptom),
         ({}, "holds under before-"),
     ):
         reproduce.show_race(
             [row._replace(outcome=replace(row.outcome, violations=broken))], False, Screen()
         )
         out = capsys.readouterr().out
-        assert expected in out and SYMPTOMS["S6"] not in out
+        assert expected in out and INVARIANTS["S6"].symptom not in out
 
 
 @pytest.mark.parametrize(
@@ -103,7 +98,7 @@ def test_a_broken_invariant_is_reported_in_words(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     main(line.split())
-    assert SYMPTOMS["S3"] in capsys.readouterr().out
+    assert INVARIANTS["S3"].symptom in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("name", VERBS)

@@ -22,6 +22,7 @@ from kvpoll.judge import trace as trace_file
 from kvpoll.judge.rooms import BITS_MAX
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.sim.simulator.run import Run
+from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import load
 
 PROTOCOL = load()
@@ -294,7 +295,10 @@ def tell(
 def test_what_people_see(tell: Any) -> None:
     status, lines = tell("good.jsonl")
     assert status == 0 and lines[0].startswith("explained by reference; no invariant broke (")
-    assert "of 29 invariants on this trace; not exercised: " in lines[1] and len(lines) == 5
+    assert (
+        f"of {len(INVARIANTS)} invariants on this trace; not exercised: " in lines[1]
+        and len(lines) == 5
+    )
     _, lines = tell("good.jsonl", "--verbose")
     assert lines[3].startswith("checked 8 requests: S1 page-lifetime")
     assert any(line.startswith("warning: nothing to check for") for line in lines)

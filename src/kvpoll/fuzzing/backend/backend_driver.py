@@ -30,6 +30,7 @@ from kvpoll.fuzzing.checks.polls import Polls
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.fuzzing.system.processes import Processes
 from kvpoll.spec import trace
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 from kvpoll.testing.backend import BackendConformance
@@ -80,7 +81,7 @@ class _Group:
 class BackendCluster(Cluster):
     """The ranks of one case. suite: gives the backend's classes."""
 
-    invariants = ("S3", "S4", "S5", "S6", "S10", "S12", "L1", "L2", "L4", "L6", "L8", "R1")
+    invariants = observed_by(Observer.FUZZED_BACKEND)
     suite: ClassVar[BackendConformance]
 
     @classmethod

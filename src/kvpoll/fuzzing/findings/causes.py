@@ -35,6 +35,7 @@ from kvpoll.fuzzing.findings.symptoms import (
 from kvpoll.fuzzing.playing.player import Run
 from kvpoll.spec import trace
 from kvpoll.spec.evidence import liveness, safety
+from kvpoll.spec.invariants.catalogue import Severity, with_severity
 from kvpoll.spec.trace import Violated
 
 
@@ -91,10 +92,12 @@ They are how a status was observed, which pool a late write has hit, and what be
 whose pages went to the wrong rank.
 """
 
-SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
-"""A late write, wrong KV, mismatched collectives, a crash, and two requests in one room."""
+WORST: Final = (Severity.WRONG_KV, Severity.LATE_WRITE, Severity.CRASH, Severity.DIVERGENCE)
 
-_OF_MEMORY: Final = frozenset({"S1", "S5"})
+SEVERE: Final = (*with_severity(*WORST), "S12")
+"""The worst, and two requests in one room, which can cause any of them."""
+
+_OF_MEMORY: Final = frozenset(with_severity(Severity.WRONG_KV, Severity.LATE_WRITE))
 """A late write and wrong KV. One mistake may show as either."""
 
 _OF_PROGRESS: Final = ("L1", "L4", "L8", "L10")

@@ -12,29 +12,11 @@ from kvpoll.fuzzing.findings.finding import Finding
 from kvpoll.fuzzing.findings.symptoms import broken_rule, symptoms
 from kvpoll.spec import trace
 from kvpoll.spec.evidence import liveness, safety, upkeep
+from kvpoll.spec.invariants.catalogue import INVARIANTS
 from kvpoll.spec.node_name import NodeName
 
 HEADLINE_MAX: Final = 120
 """A longer title loses its details, which the report has too."""
-
-TITLES: Final = {
-    "S1": "a transfer writes to KV memory that has been freed",
-    "S3": "a request's KVPoll leaves a final state",
-    "S4": "a late message brings back a room that has been cleared",
-    "S5": "the model reads wrong KV",
-    "S6": "a room without a request is never removed",
-    "S7": "ranks enter different collectives",
-    "S10": "an exception is not handled",
-    "S12": "two requests are admitted with one bootstrap_room",
-    "L1": "a request never ends",
-    "L2": "a failure does not reach the other side",
-    "L4": "later requests keep failing",
-    "L6": "a scheduler step blocks",
-    "L8": "a request fails without any fault",
-    "L10": "a request fails or stalls because of another one's fault",
-    "R1": "ended requests leak memory",
-}
-"""What a violation of each invariant means to an engine's maintainer."""
 
 DELAY: Final = "a delay"
 TRIGGERS: Final = {
@@ -61,7 +43,10 @@ def title_of(violated: trace.Violated) -> str:
     """Return what a violation means."""
     if rule := broken_rule(violated):
         return f"the connector breaks its contract by {rule}"
-    return TITLES.get(violated.invariant, f"{violated.invariant} is violated")
+    invariant = INVARIANTS.get(violated.invariant)
+    if invariant is None or not invariant.title:
+        return f"{violated.invariant} is violated"
+    return invariant.title
 
 
 def headline(finding: Finding) -> str:

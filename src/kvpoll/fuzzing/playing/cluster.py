@@ -23,6 +23,7 @@ from kvpoll.fuzzing.checks.tables import Entries
 from kvpoll.fuzzing.given import Given
 from kvpoll.fuzzing.limits import Conflict
 from kvpoll.fuzzing.system.processes import Processes
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Event, LoopStopped, Pair, Stepped, Surveyed
@@ -105,7 +106,7 @@ class Cluster(ABC):
     title: ClassVar[str] = ""
     """Its name, after ``prepare``: "ENGINE RELEASE, CONNECTOR", or a name without a comma."""
 
-    invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
+    invariants: ClassVar[tuple[str, ...]] = observed_by(Observer.FUZZED_RANKS)
     """Those that its events decide."""
 
     libraries: ClassVar[Mapping[str, object]] = {}

@@ -35,6 +35,7 @@ from kvpoll.fuzzing.libraries.fabric import Fabric
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.fuzzing.virtual.kernel import Kernel, Signal, current, rest
 from kvpoll.fuzzing.virtual.shared_tables import SharedTables
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 
 RANK_GAP_S: Final = 0.0005
 """The time between the steps of two ranks in one turn.
@@ -74,7 +75,7 @@ class EngineCluster(Cluster):
     * traced: the modules and packages whose branches are counted, besides the driver's own.
     """
 
-    invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
+    invariants: ClassVar[tuple[str, ...]] = observed_by(Observer.FUZZED_ENGINES)
     faults: ClassVar[tuple[str, ...]] = (
         *Cluster.faults,
         "starve",

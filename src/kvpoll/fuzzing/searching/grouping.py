@@ -5,33 +5,30 @@ The *main* cause of a finding is the one for which its case was shrunk.
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from typing import Final
 
 from kvpoll.fuzzing.case import THREAD_HOLD, Abort, Topology, deployment
 from kvpoll.fuzzing.checks.sources import without_line
-from kvpoll.fuzzing.findings.causes import Cause
+from kvpoll.fuzzing.findings.causes import WORST, Cause
 from kvpoll.fuzzing.findings.finding import Finding
 from kvpoll.fuzzing.findings.intended import intent_of
+from kvpoll.spec.invariants.catalogue import Severity, severity_of
 
-WORST: Final = ("S5", "S1", "S10", "S7")
-"""Wrong KV, late writes, crashes and diverging ranks."""
-
-BY_SEVERITY: Final = (WORST, ("L1", "L4"), ("R1", "L2", "L8"))
+GRADES: Final = (Severity.DIVERGENCE, Severity.OUTAGE, Severity.NEEDLESS_FAILURE)
+"""The mildest severity of each grade. Within one, the smaller case is examined first."""
 
 
 def severity_rank(cause: Cause) -> int:
     """Return a key that sorts the worst causes first."""
-    ranks = (rank for rank, names in enumerate(BY_SEVERITY) if cause.invariant in names)
-    return next(ranks, len(BY_SEVERITY))
+    return bisect.bisect_left(GRADES, severity_of(cause.invariant))
 
 
 def reading_order(finding: Finding) -> tuple[bool, int]:
     """Return a key that sorts wrong KV first, then the other bugs by severity, then the rest."""
-    order = list(itertools.chain(*BY_SEVERITY))
-    invariants = {cause.invariant for cause in finding.causes}
-    ranks = (rank for rank, name in enumerate(order) if name in invariants)
-    return bool(finding.intended), next(ranks, len(order))
+    severities = [severity_of(cause.invariant) for cause in finding.causes]
+    return bool(finding.intended), min(severities, default=Severity.OTHER)
 
 
 def causes_as_variant(
@@ -50,7 +47,8 @@ def causes_as_variant(
             return (main,)
     if main.follows and _is_effect(new, earlier):
         return new.causes
-    is_worse = main.invariant in (*WORST, "L4") and main.invariant not in earlier.broken
+    is_grave = severity_of(main.invariant) in (*WORST, Severity.OUTAGE)
+    is_worse = is_grave and main.invariant not in earlier.broken
     shares_trigger = any(
         old.shares_trigger(cause) for old in earlier.causes for cause in new.causes
     )

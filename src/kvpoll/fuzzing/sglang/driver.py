@@ -34,6 +34,7 @@ from kvpoll.fuzzing.sglang.cluster import SGLangCluster
 from kvpoll.fuzzing.sglang.promises import promises_of
 from kvpoll.fuzzing.virtual.kernel import Kernel
 from kvpoll.spec import trace
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
@@ -93,7 +94,7 @@ def _without(lacking: set[str]) -> tuple[tuple[str, ...], ...]:
 class SchedulerCluster(SGLangCluster):
     """Starts and drives the engines of one case."""
 
-    invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
+    invariants = observed_by(Observer.FUZZED_ENGINES, Observer.FUZZED_SGLANG)
     faults = (*EngineCluster.faults, THREAD_HOLD)
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
     pipelines = True

@@ -36,6 +36,7 @@ from kvpoll.fuzzing.vllm.declaration import HOST, NAME, Config, Connector, Site
 from kvpoll.fuzzing.vllm.promises import promises_of
 from kvpoll.fuzzing.vllm.proxy import Legs
 from kvpoll.fuzzing.vllm.queues import OVERDUE_S, Queues
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.vllm.engine import Engine
@@ -103,7 +104,7 @@ class VllmCluster(EngineCluster):
     """Each worker is a process, and the first of an engine also runs its core."""
 
     connectors: ClassVar[Connectors]
-    invariants = (*EngineCluster.invariants, "L2", "L6")
+    invariants = observed_by(Observer.FUZZED_ENGINES, Observer.FUZZED_VLLM)
     targets = SIDES
     # No engine contacts a peer while it starts, so a late start would test nothing.
     faults = tuple(kind for kind in (*EngineCluster.faults, THREAD_HOLD) if kind != "late_start")

@@ -12,12 +12,9 @@ from typing import Any, ClassVar, Final
 from kvpoll.judge.watched.offers import Activity, Commit, Offer, Party, Receipt
 from kvpoll.spec import recording, trace
 from kvpoll.spec.invariants import Watch
+from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.invariants.monitor import REMEMBERED
 from kvpoll.spec.protocol import load
-
-PUSH_INVARIANTS: Final = ("S1", "S4", "S10", "S12")
-PULL_INVARIANTS: Final = ("S1", "S5")
-"""The invariants that a recording of SGLang, and of vLLM, can show. None has a time bound."""
 
 KEPT_PAGE_LISTS: Final = 256
 """The pages of a request that has succeeded are forgotten when so many more have been released."""
@@ -59,7 +56,8 @@ class Checks:
         """Start monitors that know nothing of the time until then, as after a gap."""
         self._stream = trace.Stream()
         bounds = load().bounds._replace(pulls=self._pulls, is_real=True)
-        watch = _Watch(self._stream, bounds, PULL_INVARIANTS if self._pulls else PUSH_INVARIANTS)
+        observer = Observer.PULL_RECORDING if self._pulls else Observer.PUSH_RECORDING
+        watch = _Watch(self._stream, bounds, observed_by(observer))
         watch.report = self._report
         self._unknown_t = after_t
         self._held: dict[trace.Pair, tuple[trace.Reserved, Offer]] = {}
