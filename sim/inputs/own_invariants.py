@@ -11,7 +11,6 @@ from typing import Any
 from kvpoll.sim.inputs.user_files import reference_of, run_file
 from kvpoll.spec.blame import blame
 from kvpoll.spec.invariants import Invariant, Monitor
-from kvpoll.spec.invariants.catalogue import Severity
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import EVENTS, Event, Pair, Violated
 
@@ -48,17 +47,7 @@ def invariant(
         _wrap_handlers(monitor)
         users_file = inspect.stack(0)[1].filename
         return Invariant(
-            name,
-            name,
-            "safety",
-            monitor,
-            sentence,
-            origin=users_file,
-            forbids_event=forbids_event,
-            symptom="",
-            severity=Severity.OTHER,
-            observers=(),
-            time_traits=(),
+            name, name, "safety", monitor, sentence, origin=users_file, forbids_event=forbids_event
         )
 
     return define

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import KW_ONLY, dataclass, field
+from collections.abc import Iterable
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum, IntEnum, auto
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from kvpoll.spec.invariants.cycles import NoCycle
 from kvpoll.spec.invariants.disconnect import ClientLeaves
@@ -120,11 +120,11 @@ class Invariant:
     origin: str | None = None
     forbids_event: bool = False
     _: KW_ONLY
-    symptom: str
+    symptom: str = ""
     title: str = ""
-    severity: Severity
-    observers: Collection[Observer] = field(hash=False)
-    time_traits: Collection[TimeTrait] = field(hash=False)
+    severity: Severity = Severity.OTHER
+    observers: tuple[Observer, ...] = ()
+    time_traits: tuple[TimeTrait, ...] = ()
     needs_clock: str = ""
     needs_run: str = ""
 
@@ -134,8 +134,26 @@ class Invariant:
         return self.id if self.id == self.name else f"{self.id} {self.name}"
 
 
+def built_in(
+    *,
+    symptom: str,
+    severity: Severity,
+    observers: Iterable[Observer],
+    time_traits: Iterable[TimeTrait],
+    **fields: Any,
+) -> Invariant:
+    """Declare an invariant. A default for these fields would leave it unchecked somewhere."""
+    return Invariant(
+        symptom=symptom,
+        severity=severity,
+        observers=tuple(observers),
+        time_traits=tuple(time_traits),
+        **fields,
+    )
+
+
 _BUILT_IN: Final = (
-    Invariant(
+    built_in(
         id="S1",
         name="page-lifetime",
         klass="safety",
@@ -153,7 +171,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S2",
         name="generation",
         klass="safety",
@@ -164,7 +182,7 @@ _BUILT_IN: Final = (
         observers=[Observer.ONE_RANK, Observer.SERVING_RANK],
         time_traits=[TimeTrait.TOMBSTONES],
     ),
-    Invariant(
+    built_in(
         id="S3",
         name="sticky-terminal",
         klass="safety",
@@ -184,7 +202,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S4",
         name="no-resurrection",
         klass="safety",
@@ -203,7 +221,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[TimeTrait.TOMBSTONES],
     ),
-    Invariant(
+    built_in(
         id="S5",
         name="complete-success",
         klass="safety",
@@ -222,7 +240,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S6",
         name="right-peer",
         klass="safety",
@@ -235,7 +253,7 @@ _BUILT_IN: Final = (
         observers=[Observer.FUZZED_BACKEND, Observer.FUZZED_SGLANG],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.PROMPT, TimeTrait.STALLS],
     ),
-    Invariant(
+    built_in(
         id="S7",
         name="rank-agreement",
         klass="safety",
@@ -249,7 +267,7 @@ _BUILT_IN: Final = (
         observers=[Observer.FUZZED_SGLANG],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S8",
         name="conservation",
         klass="safety",
@@ -261,7 +279,7 @@ _BUILT_IN: Final = (
         observers=[Observer.ONE_RANK, Observer.SERVING_RANK],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S9",
         name="truthful-result",
         klass="safety",
@@ -273,7 +291,7 @@ _BUILT_IN: Final = (
         observers=[],
         time_traits=[TimeTrait.BOUNDED],
     ),
-    Invariant(
+    built_in(
         id="S10",
         name="containment",
         klass="safety",
@@ -294,7 +312,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S11",
         name="producer-ready",
         klass="safety",
@@ -307,7 +325,7 @@ _BUILT_IN: Final = (
         observers=[Observer.SERVING_RANK],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="S12",
         name="room-unique",
         klass="safety",
@@ -325,7 +343,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[TimeTrait.TOMBSTONES],
     ),
-    Invariant(
+    built_in(
         id="L1",
         name="bounded-end",
         klass="liveness",
@@ -339,7 +357,7 @@ _BUILT_IN: Final = (
         observers=[Observer.FUZZED_RANKS, Observer.FUZZED_BACKEND, Observer.FUZZED_ENGINES],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.STALLS],
     ),
-    Invariant(
+    built_in(
         id="L2",
         name="propagate",
         klass="liveness",
@@ -358,7 +376,7 @@ _BUILT_IN: Final = (
         ],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.PROMPT, TimeTrait.STALLS],
     ),
-    Invariant(
+    built_in(
         id="L3",
         name="no-cycle",
         klass="liveness",
@@ -372,7 +390,7 @@ _BUILT_IN: Final = (
         observers=[],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="L4",
         name="recover",
         klass="liveness",
@@ -386,7 +404,7 @@ _BUILT_IN: Final = (
         observers=[Observer.FUZZED_RANKS, Observer.FUZZED_BACKEND, Observer.FUZZED_ENGINES],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.STALLS, TimeTrait.PROBES],
     ),
-    Invariant(
+    built_in(
         id="L5",
         name="reaper-free",
         klass="liveness",
@@ -399,7 +417,7 @@ _BUILT_IN: Final = (
         time_traits=[],
         needs_clock="overdue timers need a clock",
     ),
-    Invariant(
+    built_in(
         id="L6",
         name="non-blocking",
         klass="liveness",
@@ -418,7 +436,7 @@ _BUILT_IN: Final = (
         time_traits=[],
         needs_clock="how long a step waits needs a clock",
     ),
-    Invariant(
+    built_in(
         id="L7",
         name="honest-timer",
         klass="liveness",
@@ -430,7 +448,7 @@ _BUILT_IN: Final = (
         time_traits=[],
         needs_clock="which of two timers is longer needs a clock",
     ),
-    Invariant(
+    built_in(
         id="L8",
         name="no-needless-failure",
         klass="liveness",
@@ -443,7 +461,7 @@ _BUILT_IN: Final = (
         observers=[Observer.FUZZED_RANKS, Observer.FUZZED_BACKEND, Observer.FUZZED_ENGINES],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.RECENT_FAULTS],
     ),
-    Invariant(
+    built_in(
         id="L9",
         name="no-stall",
         klass="liveness",
@@ -455,7 +473,7 @@ _BUILT_IN: Final = (
         observers=[],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.PROMPT, TimeTrait.STALLS, TimeTrait.RETRIES],
     ),
-    Invariant(
+    built_in(
         id="L10",
         name="isolation",
         klass="liveness",
@@ -470,7 +488,7 @@ _BUILT_IN: Final = (
         time_traits=[],
         needs_clock="how long ago a fault has ended needs a clock",
     ),
-    Invariant(
+    built_in(
         id="L11",
         name="room-recovers",
         klass="liveness",
@@ -482,7 +500,7 @@ _BUILT_IN: Final = (
         observers=[],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.RECENT_FAULTS],
     ),
-    Invariant(
+    built_in(
         id="L12",
         name="client-leaves",
         klass="liveness",
@@ -495,7 +513,7 @@ _BUILT_IN: Final = (
         time_traits=[],
         needs_clock="how long a request outlives its client needs a clock",
     ),
-    Invariant(
+    built_in(
         id="R1",
         name="quiesce-zero",
         klass="leak",
@@ -508,7 +526,7 @@ _BUILT_IN: Final = (
         observers=[Observer.ONE_RANK, Observer.FUZZED_BACKEND, Observer.FUZZED_ENGINES],
         time_traits=[TimeTrait.BOUNDED, TimeTrait.TOMBSTONES],
     ),
-    Invariant(
+    built_in(
         id="R2",
         name="bounded-maps",
         klass="leak",
@@ -519,7 +537,7 @@ _BUILT_IN: Final = (
         observers=[Observer.ONE_RANK, Observer.SERVING_RANK],
         time_traits=[TimeTrait.TOMBSTONES],
     ),
-    Invariant(
+    built_in(
         id="R3",
         name="retry-budget",
         klass="leak",
@@ -532,7 +550,7 @@ _BUILT_IN: Final = (
         time_traits=[],
         needs_clock="a rate needs a clock; only a storm that never ends is found",
     ),
-    Invariant(
+    built_in(
         id="O1",
         name="metric-truth",
         klass="observability",
@@ -543,7 +561,7 @@ _BUILT_IN: Final = (
         observers=[Observer.ONE_RANK],
         time_traits=[],
     ),
-    Invariant(
+    built_in(
         id="O2",
         name="health-truth",
         klass="observability",

@@ -60,7 +60,9 @@ def test_a_late_server_of_a_budget_outlasts_ranks_that_give_up():
 def test_the_first_start_of_a_late_server_is_no_restart():
     """A rank would register twice, which a server that counts PUTs takes for two ranks."""
     late = scenario(faults={"bootstrap_late": 1}, topology={"prefill": {"tp": 2}})
-    result = sim.explore(late, profile="reference+ready-after-enough-puts", only=["O2"], first=True)
+    profile = "reference+ready-after-enough-puts"
+    with pytest.warns(UncheckedWarning, match="O2 was selected, but not checked: whether decode"):
+        result = sim.explore(late, profile=profile, only=["O2"], first=True)
     assert result.complete
     assert broken(result) == set()
 

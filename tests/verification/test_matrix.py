@@ -8,6 +8,7 @@ from __future__ import annotations
 import cProfile
 import json
 import pstats
+import sys
 import tomllib
 from pathlib import Path
 
@@ -181,6 +182,7 @@ def test_a_change_of_anything_that_a_cell_runs_makes_the_matrix_stale_for_a_rele
         matrix.perform(Task("run", "sglang-24772", "reference"))
         matrix.perform(Task("explored", "one-room-small", "sglang-0.5.23"), states=100)
     called = {Path(file) for file, _, _ in pstats.Stats(profile).stats}
+    called = {file for file in called if not file.is_relative_to(sys.prefix)}
     own = {file.resolve() for file in called if file.is_relative_to(REPORTS.parent)}
     assert root / "statemachine/prefill/sender.py" in own
     for file in own:

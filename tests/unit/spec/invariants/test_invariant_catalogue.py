@@ -52,13 +52,13 @@ def test_an_invariant_cannot_be_changed() -> None:
 
 NEW_INVARIANT = """
 from kvpoll.spec.invariants import INVARIANTS, Monitor
-from kvpoll.spec.invariants.catalogue import Invariant, Observer, Severity, TimeTrait
+from kvpoll.spec.invariants.catalogue import Observer, Severity, TimeTrait, built_in
 
 class Trial(Monitor):
     invariant = "S99"
 
-INVARIANTS["S99"] = Invariant(
-    "S99", "trial", "safety", Trial, "It holds.",
+INVARIANTS["S99"] = built_in(
+    id="S99", name="trial", klass="safety", monitor=Trial, sentence="It holds.",
     symptom="its symptom", title="its title", severity=Severity.CRASH, needs_clock="it is slow",
     observers=[Observer.SERVING_RANK, Observer.FUZZED_ENGINES], time_traits=[TimeTrait.BOUNDED],
 )
