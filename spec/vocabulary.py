@@ -44,6 +44,8 @@ POLL_NUMBERS: Final[dict[str, int]] = {
 Ranks are merged by minimum, so one Failed wins and Success needs every rank.
 """
 
+POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
+
 TERMINAL_POLLS: Final[frozenset[str]] = frozenset({"Success", "Failed"})
 
 UNPOLLED: Final[frozenset[str]] = frozenset({"Absent", "Announced", "Retired"})

@@ -13,7 +13,7 @@ import re
 from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from builders.invariant_names import named
 
@@ -60,6 +60,9 @@ INTERNAL: Final = {
 }
 """By class, the methods that only kvpoll itself calls."""
 
+WITH_BASE: Final = {"BackendConformance"}
+"""The classes whose base has no page, and is shown as a part of them."""
+
 LOW_LEVEL: Final = {
     "Transfer": (
         "has_returned_pages wait_pages_returned pages_returned pages_held "
@@ -88,16 +91,23 @@ def _section(name: str, exported: type | Callable[..., object]) -> Iterator[str]
     if exported.__module__ == "builtins":
         yield f"This is another name for `{exported.__name__}`."
         return
-    # The source has annotations and defaults as they were written, which `inspect.signature` loses.
-    module = ast.parse(inspect.getsource(import_module(exported.__module__)))
-    definitions = [node for node in module.body if getattr(node, "name", None) == exported.__name__]
-    node = definitions[-1]  # Any earlier ones are overloads.
+    node = _definition(exported)
     if isinstance(node, Function):
         yield from _function(node, name)
     elif isinstance(node, ast.ClassDef):
+        if name in WITH_BASE and isinstance(exported, type):
+            node.body[1:1] = cast(ast.ClassDef, _definition(exported.__bases__[0])).body
+            node.bases = []
         yield _code(_declaration(node))
         yield _docstring(node)
         yield from _methods(node)
+
+
+def _definition(exported: type | Callable[..., object]) -> ast.stmt:
+    # The source has annotations and defaults as they were written, which `inspect.signature` loses.
+    module = ast.parse(inspect.getsource(import_module(exported.__module__)))
+    definitions = [node for node in module.body if getattr(node, "name", None) == exported.__name__]
+    return definitions[-1]  # Any earlier ones are overloads.
 
 
 def _declaration(node: ast.ClassDef) -> str:

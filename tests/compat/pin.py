@@ -239,8 +239,8 @@ def write_recordings() -> list[dict[str, Any]]:
     """
     from support import recordings
 
-    from kvpoll.engines.watch import files
-    from kvpoll.spec import recording
+    from kvpoll.engines.watch import recording
+    from kvpoll.engines.watch.recorder import files
 
     for name in ("sglang", "vllm", "gap"):
         Path(f"recording-{name}").mkdir()

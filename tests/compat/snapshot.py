@@ -198,11 +198,11 @@ def _returned_by(thing: Any) -> Iterator[type]:
 
 def watcher() -> Json:
     """The names by which operators' scripts read the watcher's results."""
-    findings = import_module("kvpoll.judge.watched.findings")
+    findings = import_module("kvpoll.engines.watch.checks.findings")
     kinds = [*vars(findings).values(), *findings.BY_MISREAD.values()]
     return {
         "kinds": {kind.name: kind.harm for kind in kinds if isinstance(kind, findings.Kind)},
-        "metrics": sorted(import_module("kvpoll.engines.watch.vllm_metrics").HELP),
+        "metrics": sorted(import_module("kvpoll.engines.watch.recorder.vllm_metrics").HELP),
     }
 
 

@@ -19,10 +19,10 @@ import pytest
 from snapshot import run_json
 from support.release_source import CHECKOUT, COMMITS, LAST_COMMIT
 
+from kvpoll.engines.watch.checks.files import Source, read_header
 from kvpoll.fuzzing.findings.finding import read_case
 from kvpoll.fuzzing.findings.known import add_known, read_known
 from kvpoll.fuzzing.guidance.corpus_file import load_corpus, save_corpus
-from kvpoll.judge.watched.files import Source, read_header
 from kvpoll.sim import load_scenario
 from kvpoll.spec import source
 from kvpoll.spec.protocol import load

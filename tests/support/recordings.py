@@ -4,10 +4,10 @@ import json
 
 import numpy as np
 
-from kvpoll.engines.watch.files import Files
-from kvpoll.engines.watch.sglang_events import SglangEvents
-from kvpoll.engines.watch.vllm_events import VllmEvents
-from kvpoll.spec.recording import Header
+from kvpoll.engines.watch.recorder.files import Files
+from kvpoll.engines.watch.recorder.sglang_events import SglangEvents
+from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
+from kvpoll.engines.watch.recording import Header
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 STARTED = 1_800_000_000.0

@@ -19,8 +19,8 @@ from builders.invariant_names import named
 
 from kvpoll.judge import Trace, judge
 from kvpoll.spec.protocol import load
+from kvpoll.testing import sglang_backends
 from kvpoll.testing.backend_cluster import Cluster, Request, until
-from kvpoll.testing.sglang_backends import BUILT_IN
 from kvpoll.testing.sglang_recorder import recording
 
 RESULTS = Path(__file__).parents[2] / "reports" / "results" / "backends.json"
@@ -54,15 +54,15 @@ def only_loopback():
     )
 
 
-class Kvpoll(BUILT_IN["kvpoll"]):
+class Kvpoll(sglang_backends.Kvpoll):
     known_failures = KNOWN.get("Kvpoll", {})
 
 
-class Mooncake(BUILT_IN["mooncake"]):
+class Mooncake(sglang_backends.Mooncake):
     known_failures = KNOWN.get("Mooncake", {})
 
 
-class Nixl(BUILT_IN["nixl"]):
+class Nixl(sglang_backends.Nixl):
     known_failures = KNOWN.get("Nixl", {})
 
 

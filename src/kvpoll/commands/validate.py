@@ -18,8 +18,8 @@ from kvpoll.commands.options import (
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_checked, show_view_command
+from kvpoll.engines.watch.checks.files import has_recordings, trace_paths
 from kvpoll.judge import Trace, Traces, Verdict, judge
-from kvpoll.judge.watched.files import has_recordings, trace_paths
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names

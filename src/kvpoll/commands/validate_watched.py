@@ -13,8 +13,8 @@ from typing import Final
 
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.commands.status import exit_status
-from kvpoll.judge.watched import Finding, Recordings, Report, has_recordings
-from kvpoll.judge.watched.findings import New
+from kvpoll.engines.watch.checks import Finding, Recordings, Report, has_recordings
+from kvpoll.engines.watch.checks.findings import New
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.node_name import NodeName

@@ -10,11 +10,11 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import Screen
+from kvpoll.engines.watch.checks import has_recordings
+from kvpoll.engines.watch.checks.incident import incident
 from kvpoll.judge import Traces, Verdict, judge
 from kvpoll.judge.excerpt import Excerpt, Salvaged
 from kvpoll.judge.rows_taken import rows_taken
-from kvpoll.judge.watched import has_recordings
-from kvpoll.judge.watched.incident import incident
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import Shown
 from kvpoll.reports.viewer.tally import Tally

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.fuzzing.backend.backend_driver import BackendCluster
+from kvpoll.fuzzing.backend.built_in import BUILT_IN
+from kvpoll.fuzzing.backend.declaration import Backend, BackendClasses
 from kvpoll.fuzzing.given import Flags, given_of, paths_in
 from kvpoll.fuzzing.playing.cluster import Cluster, cannot_run
 from kvpoll.fuzzing.sglang.driver import sglang_over
@@ -14,8 +16,6 @@ from kvpoll.fuzzing.vllm.catalogue import DECLARED
 from kvpoll.fuzzing.vllm.declaration import Connector
 from kvpoll.fuzzing.vllm.driver import vllm_over
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.testing.backend import BackendClasses, BackendConformance
-from kvpoll.testing.sglang_backends import BUILT_IN
 
 LACKING: Final = {
     "ascend": "a stand-in for memfabric_hybrid, and the KV pools of an NPU",
@@ -135,7 +135,7 @@ def _config(given: Any) -> dict[str, Any]:
     return dict(given)
 
 
-def _suite(backend: Any) -> BackendConformance:
+def _suite(backend: Any) -> Backend:
     if isinstance(backend, str):
         if backend in LACKING:
             raise cannot_run(backend, LACKING[backend])
@@ -144,9 +144,9 @@ def _suite(backend: Any) -> BackendConformance:
         backend = BUILT_IN[backend]
     if isinstance(backend, BackendClasses):
         classes = backend
-        backend = type("Given", (BackendConformance,), {"classes": lambda self: classes})
-    suite = backend() if _is_subclass(backend, BackendConformance) else backend
-    if not isinstance(suite, BackendConformance):
+        backend = type("Given", (Backend,), {"classes": lambda self: classes})
+    suite = backend() if _is_subclass(backend, Backend) else backend
+    if not isinstance(suite, Backend):
         raise BadInput(
             f"{backend!r} is no backend; give BackendClasses or a subclass of BackendConformance "
             "for SGLang, or a subclass of Connector or a --kv-transfer-config with kv_connector "

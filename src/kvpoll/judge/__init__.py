@@ -13,7 +13,6 @@ Read in this order:
   ``sglang_rooms`` has its state, ``sglang_ways`` the facts that can explain a change, and
   ``sglang_evidence`` the checks of messages and calls against each other.
 * ``excerpt`` and ``rows_taken`` prepare a trace for ``kvpoll view``.
-* ``watched`` checks the recordings of a stock engine, whose ranks share no clock.
 """
 
 from kvpoll.judge.merged import Traces

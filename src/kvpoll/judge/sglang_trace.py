@@ -22,9 +22,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.spec.vocabulary import POLL_NAMES, POLL_NUMBERS
 
-POLLS: Final[dict[int, str]] = {number: name for name, number in POLL_NUMBERS.items()}
 GUARDS: Final = ("NixlMsgGuard", "MoriMsgGuard")
 """The constant first frame of every message to a prefill rank under the nixl and mori backends."""
 
@@ -203,9 +202,9 @@ def _to_decode(frames: Sequence[str]) -> Message:
     room = _number(frames, 0)
     poll = _number(frames, 1)
     rank = _number(frames, 2)
-    if room is None or rank is None or rank > RANK_MAX or poll not in POLLS or len(frames) > 4:
+    if room is None or rank is None or rank > RANK_MAX or poll not in POLL_NAMES or len(frames) > 4:
         return OTHER
-    return Message("status", room, "", rank, POLLS[poll])
+    return Message("status", room, "", rank, POLL_NAMES[poll])
 
 
 def _number(frames: Sequence[str], place: int) -> int | None:

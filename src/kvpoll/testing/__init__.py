@@ -13,8 +13,8 @@ To read the source, take each group in this order:
 * Scenarios as tests: ``assertions``, ``seed_loops``, ``plugin``, ``strategies``.
 * A transport: ``conformance`` (the checks), ``party`` (the writer or the owner in a check),
   ``serving`` (an endpoint on the transport).
-* A backend: ``backend`` (the checks), ``backend_cluster`` (its processes), ``sglang_rank`` (one of
-  them), ``sglang_backends`` (the built-in backends).
+* A backend: ``backend`` (the checks), ``backend_cluster`` (its processes), ``sglang_backends``
+  (the suites of the built-in backends).
 * ``sglang_recorder`` writes a trace of SGLang's own managers.
 """
 
@@ -25,10 +25,11 @@ from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.api import fuzz, replay
+    from kvpoll.fuzzing.backend.declaration import BackendClasses
     from kvpoll.sim.inputs.own_invariants import invariant
     from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
-    from kvpoll.testing.backend import BackendClasses, BackendConformance
+    from kvpoll.testing.backend import BackendConformance
     from kvpoll.testing.conformance import TransportConformance
 
 __all__ = [
@@ -46,7 +47,7 @@ __all__ = [
 ]
 
 _HOMES = {
-    "BackendClasses": "testing.backend",
+    "BackendClasses": "fuzzing.backend.declaration",
     "BackendConformance": "testing.backend",
     "InvariantViolated": "testing.assertions",
     "PartialDefectWarning": "sim.outcomes.doubts",

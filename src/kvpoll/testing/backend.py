@@ -13,29 +13,18 @@ import time
 from collections.abc import Iterator, Mapping
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+from typing import ClassVar
 
 import pytest
 
+from kvpoll.fuzzing.backend.declaration import Backend
 from kvpoll.testing.backend_cluster import Cluster, Request, until
-
-if TYPE_CHECKING:
-    from kvpoll.fuzzing.case import Topology
 
 OTHER = {"prefill": "decode", "decode": "prefill"}
 ROOM = 4711
 
 
-class BackendClasses(NamedTuple):
-    """A backend's four subclasses of those in ``sglang.srt.disaggregation.base.conn``."""
-
-    manager: Any
-    sender: Any
-    receiver: Any
-    bootstrap_server: Any
-
-
-class BackendConformance:
+class BackendConformance(Backend):
     """The test suite for an SGLang KV-transfer backend.
 
     Derive a class whose name starts with ``Test``, define ``classes``, and run pytest. These
@@ -56,46 +45,12 @@ class BackendConformance:
     prompt_s: ClassVar[float] = 5.0
     recover_s: ClassVar[float] = 30.0
     known_failures: ClassVar[Mapping[str, str]] = {}
-    mixed_tp: ClassVar[bool] = True
-    libraries: ClassVar[Mapping[str, object]] = {}
-
-    def classes(self) -> BackendClasses:
-        """Import the backend here, and return its classes."""
-        raise TypeError(
-            f"{type(self).__name__} must define classes(), which returns BackendClasses"
-        )
-
-    def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        """Create the manager, in the rank's process.
-
-        Override it to set up what the backend needs first.
-        """
-        return self.classes().manager(kv_args, mode, server_args, False)
-
-    def opened(self, transfer: Any, prompt: bytes) -> None:
-        """A sender or receiver has been created.
-
-        Override it if the backend's hooks would hand it the prompt.
-        """
-
-    def begin_step(self, manager: Any) -> None:
-        """A scheduler step of the fuzzer begins.
-
-        Override it if the backend has a hook in the scheduler's loop.
-        """
-
-    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        """Whether the backend supports a deployment under SGLang's schedulers.
-
-        The fuzzer leaves the others out.
-        """
-        return True
 
     @pytest.fixture
     def stopped(self, tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Cluster]:
         """Fixture: a cluster whose processes have not been started."""
         # Both are imported here once, and not again in every forked process.
-        import_module("kvpoll.testing.sglang_rank")
+        import_module("kvpoll.harness.servers.sglang_rank")
         self.classes()
         if reason := self.known_failures.get(request.node.name):
             request.applymarker(

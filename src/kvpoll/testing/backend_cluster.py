@@ -13,9 +13,8 @@ from typing import Any, Final
 
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Worker
-from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.spec.vocabulary import POLL_NAMES
 
-NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 ORDER: Final = ("Bootstrapping", "WaitingForInput", "Transferring", "Success", "Failed")
 ENDED: Final = ("Success", "Failed")
 STEP_S: Final = 0.02
@@ -28,7 +27,7 @@ class Process:
     """
 
     def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
-        module = import_module("kvpoll.testing.sglang_rank")
+        module = import_module("kvpoll.harness.servers.sglang_rank")
         served_class = module.Server if side == "bootstrap" else module.Rank
         self._worker = Worker(side, None, suite.limit_s, STEP_S, os.fork)
         self._worker.start(lambda _: served_class(suite, side, port, folder), explains=True)
@@ -116,7 +115,7 @@ class Request:
 
         It must never have moved backwards, or out of a final state (S3).
         """
-        polls = [NAMES[number] for number in self.call(side, "polls")]
+        polls = [POLL_NAMES[number] for number in self.call(side, "polls")]
         is_ordered = polls == sorted(polls, key=ORDER.index)
         has_left_final_state = any(poll in ENDED for poll in polls[:-1])
         if has_left_final_state or not is_ordered:

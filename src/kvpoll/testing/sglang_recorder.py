@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.engines.watch import statuses
+from kvpoll.engines.watch.recorder import statuses
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 POLLS: Final[dict[Any, str]] = {number: name for name, number in POLL_NUMBERS.items()}

@@ -20,9 +20,9 @@ from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
 
 from kvpoll.engines.sglang import backend, caches, hooks
+from kvpoll.harness.servers.sglang_rank import CONTEXT, HEAD_DIM, HEADS, LAYERS, Place
 from kvpoll.runtime import BootstrapServer, KVPoll
 from kvpoll.testing.sglang_backends import Kvpoll
-from kvpoll.testing.sglang_rank import CONTEXT, HEAD_DIM, HEADS, LAYERS, Place
 
 Kvpoll().classes()
 install()

@@ -15,9 +15,9 @@ import sglang
 from engines.watch.watching import kinds, loads_the_watcher, traffic, validated
 from packaging.version import Version
 
-from kvpoll.engines.watch.sglang_events import CONFIRM_S
+from kvpoll.engines.watch.checks.waits import LISTED_AFTER_S
+from kvpoll.engines.watch.recorder.sglang_events import CONFIRM_S
 from kvpoll.harness.servers.server import Refused, prompt, running
-from kvpoll.judge.watched.waits import LISTED_AFTER_S
 
 LENGTHS = range(8, 220)
 """Up to three chunks."""

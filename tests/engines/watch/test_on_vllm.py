@@ -16,7 +16,7 @@ from engines.watch.watching import kinds, loads_the_watcher, traffic, validated
 from packaging.version import Version
 from tools.confirm.on_vllm import DEPLOYMENTS
 
-from kvpoll.engines.watch.vllm_metrics import READ_S, WRONG
+from kvpoll.engines.watch.recorder.vllm_metrics import READ_S, WRONG
 from kvpoll.harness.servers.server import prompt, running
 
 COUNT = 16

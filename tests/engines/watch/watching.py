@@ -8,7 +8,7 @@ from collections import Counter
 
 from support import processes
 
-from kvpoll.engines.watch.recorder import FLUSH_S
+from kvpoll.engines.watch.recorder.recorder import FLUSH_S
 from kvpoll.harness.servers.server import prompt
 
 CLIENTS = 4
@@ -30,7 +30,7 @@ def validated(folder):
 
 def loads_the_watcher(code, folder):
     """Return whether code that starts an engine's plugin imports any hook of the watcher."""
-    script = f"{code}\nimport sys\nprint('kvpoll.engines.watch.recorder' in sys.modules)"
+    script = f"{code}\nimport sys\nprint('kvpoll.engines.watch.recorder.recorder' in sys.modules)"
     done = processes.run(processes.python("-c", script), variables={"KVPOLL_WATCH": folder})
     return done.stdout.splitlines()[-1] == "True"
 

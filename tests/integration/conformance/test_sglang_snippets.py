@@ -6,7 +6,7 @@ from support.snippets import snippets
 
 SETUP = """
 import kvpoll.harness.servers.cpu_stubs
-from kvpoll.testing.sglang_backends import BUILT_IN
+from kvpoll.fuzzing.backend.built_in import BUILT_IN
 
 built_in = BUILT_IN["mooncake"]()
 Manager, Sender, Receiver, BootstrapServer = built_in.classes()

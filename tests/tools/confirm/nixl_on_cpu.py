@@ -6,7 +6,7 @@ import os
 
 from nixl import _api
 
-from kvpoll.testing import sglang_backends
+from kvpoll.fuzzing.backend import built_in
 
 os.environ.update(UCX_TLS="self,tcp,sm", UCX_NET_DEVICES="lo")
-sglang_backends._adapt_nixl(_api.nixl_agent, _api.nixl_agent.__init__.__globals__["nixlBind"])
+built_in._adapt_nixl(_api.nixl_agent, _api.nixl_agent.__init__.__globals__["nixlBind"])

@@ -13,7 +13,7 @@ from engines.watch.stock_vllm import StockPair
 from tools.confirm.on_vllm import DEPLOYMENTS, TITLE
 
 from kvpoll.commands.screen import VIOLATED
-from kvpoll.engines.watch.recorder import FLUSH_S
+from kvpoll.engines.watch.recorder.recorder import FLUSH_S
 from kvpoll.harness.servers.server import prompt, running
 
 PROMPTS = {"healthy": 50, "unlucky": 63}

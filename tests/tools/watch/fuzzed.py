@@ -16,9 +16,10 @@ from types import SimpleNamespace
 
 import msgspec
 
-from kvpoll.engines.watch import VARIABLE, sglang, sglang_events
-from kvpoll.engines.watch import recorder as recorder_module
-from kvpoll.engines.watch.recorder import FLUSH_S, Recorder
+from kvpoll.engines.watch import VARIABLE
+from kvpoll.engines.watch.recorder import recorder as recorder_module
+from kvpoll.engines.watch.recorder import sglang, sglang_events
+from kvpoll.engines.watch.recorder.recorder import FLUSH_S, Recorder
 from kvpoll.fuzzing.case import deployment
 from kvpoll.fuzzing.findings.finding import read_case
 from kvpoll.fuzzing.generation.generator import generate

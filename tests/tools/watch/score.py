@@ -13,7 +13,7 @@ from pathlib import Path
 
 from support.recordings import copy_with_skew
 
-from kvpoll.judge.watched import Recordings
+from kvpoll.engines.watch.checks import Recordings
 
 SKEW_S = 5.0
 

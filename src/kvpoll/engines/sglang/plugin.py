@@ -85,7 +85,7 @@ def configure(original: Callable[..., object], *args: object, **kwargs: object) 
         _activate()
     if os.environ.get(WATCH_VARIABLE):
         with logged("starting the watcher"):
-            from kvpoll.engines.watch import sglang as watcher
+            from kvpoll.engines.watch.recorder import sglang as watcher
 
             watcher.install()
     return result

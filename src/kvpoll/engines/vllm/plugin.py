@@ -40,7 +40,7 @@ def register() -> None:
         PATCHES.around(wrapper, "WorkerWrapperBase.init_device", _init_device)
     if os.environ.get(WATCH_VARIABLE):
         with logged("starting the watcher"):
-            from kvpoll.engines.watch import vllm as watcher
+            from kvpoll.engines.watch.recorder import vllm as watcher
 
             watcher.install()
 

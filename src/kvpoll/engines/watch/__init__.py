@@ -1,17 +1,10 @@
-"""Records what a stock engine's own connector does, if ``KVPOLL_WATCH`` names a folder.
+"""The watcher: finds wrong KV in a stock engine's connector, if ``KVPOLL_WATCH`` names a folder.
 
-The watcher only observes. On the engine's threads it appends a tuple to a bounded queue. A thread
-of its own turns those into trace events, and writes them. ``kvpoll.judge.watched`` checks them in
-another process, and ``kvpoll.spec.recording`` defines the files.
-
-Read in this order. No module imports an engine.
-
-* ``recorder``: the queue, the thread, and the hooks that keep errors from the engine.
-  ``files``: the bounded files of a rank. ``events``: the events that both engines have.
-* ``sglang`` observes the Mooncake and NIXL backends, and ``sglang_events`` translates that.
-  ``statuses`` observes a manager's status table.
-* ``vllm`` observes NixlConnector, and ``vllm_events`` translates that. ``vllm_blocks`` finds blocks
-  that were never loaded, and ``vllm_metrics`` exports how often that has happened.
+* ``recorder`` runs in the serving process. It writes what the connector does, and has vLLM's inline
+  check.
+* ``recording`` defines the files.
+* ``checks`` reads them in another process, for ``kvpoll validate`` and ``kvpoll view``. A serving
+  process never imports it.
 """
 
 from typing import Final

@@ -14,6 +14,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from kvpoll.fuzzing.backend.built_in import LAUNCHED, title_of
+from kvpoll.fuzzing.backend.declaration import Backend
 from kvpoll.fuzzing.backend.orders import (
     Action,
     Committed,
@@ -32,13 +34,10 @@ from kvpoll.fuzzing.system.processes import Processes
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.vocabulary import TERMINAL_POLLS
-from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.backend_cluster import NAMES
-from kvpoll.testing.sglang_backends import LAUNCHED, title_of
+from kvpoll.spec.vocabulary import POLL_NAMES, TERMINAL_POLLS
 
 if TYPE_CHECKING:
-    from kvpoll.testing.sglang_rank import Place
+    from kvpoll.harness.servers.sglang_rank import Place
 
 PORT: Final = 8998
 CHUNKS: Final = 2
@@ -82,7 +81,7 @@ class BackendCluster(Cluster):
     """The ranks of one case. suite: gives the backend's classes."""
 
     invariants = observed_by(Observer.FUZZED_BACKEND)
-    suite: ClassVar[BackendConformance]
+    suite: ClassVar[Backend]
 
     @classmethod
     def prepare(cls) -> None:
@@ -100,7 +99,7 @@ class BackendCluster(Cluster):
         return super().accepts(topology) and (cls.suite.mixed_tp or has_equal_tp)
 
     def __init__(self, case: Case, processes: Processes) -> None:
-        from kvpoll.testing import sglang_rank
+        from kvpoll.harness.servers import sglang_rank
 
         super().__init__(case, processes)
         self._folder = Path(tempfile.gettempdir())
@@ -119,7 +118,7 @@ class BackendCluster(Cluster):
 
     def make(self, node: Node) -> object:
         from kvpoll.fuzzing.backend import backend_rank
-        from kvpoll.testing import sglang_rank
+        from kvpoll.harness.servers import sglang_rank
 
         for name in ("BOOTSTRAP", "WAITING"):
             os.environ[f"SGLANG_DISAGGREGATION_{name}_TIMEOUT"] = str(self.case.timeout_s)
@@ -132,7 +131,7 @@ class BackendCluster(Cluster):
         return node_class(self.suite, node.side, PORT, self._folder, self._place(node))
 
     def _place(self, node: Node) -> Place:
-        from kvpoll.testing.sglang_rank import Place
+        from kvpoll.harness.servers.sglang_rank import Place
 
         engine = self.case.topology.engine(node.side)
         return Place(node.tp, engine.tp, node.dp, engine.dp, self.case.topology.balance)
@@ -194,7 +193,7 @@ class BackendCluster(Cluster):
     def _begin_step(self, group: _Group) -> None:
         orders = []
         for number, poll in group.polls.items():
-            if order := self._order_for(group, number, NAMES[poll]):
+            if order := self._order_for(group, number, POLL_NAMES[poll]):
                 orders.append(order)
         for order in group.arrivals:
             if order.action is Action.OPEN:
@@ -265,7 +264,7 @@ class BackendCluster(Cluster):
 
     def _has_ended_on_both_sides(self, number: int) -> bool:
         groups = [self._group_of(side, self._jobs[number]) for side in SIDES]
-        polls = [NAMES[group.polls[number]] for group in groups if number in group.polls]
+        polls = [POLL_NAMES[group.polls[number]] for group in groups if number in group.polls]
         return all(poll in TERMINAL_POLLS for poll in polls)
 
     # -- events

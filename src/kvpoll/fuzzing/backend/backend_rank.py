@@ -10,6 +10,7 @@ from collections import deque
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvpoll.fuzzing.backend.declaration import Backend
 from kvpoll.fuzzing.backend.orders import (
     Action,
     Committed,
@@ -23,10 +24,9 @@ from kvpoll.fuzzing.backend.orders import (
 )
 from kvpoll.fuzzing.checks.polls import watch_statuses
 from kvpoll.fuzzing.checks.tables import is_room, requests_in
+from kvpoll.harness.servers import sglang_rank
+from kvpoll.harness.servers.sglang_rank import PAGES, Place
 from kvpoll.runtime import KVPoll
-from kvpoll.testing import sglang_rank
-from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.sglang_rank import PAGES, Place
 
 if TYPE_CHECKING:
     from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender
@@ -52,9 +52,7 @@ class Rank(sglang_rank.Rank):
     No two requests share a page or a metadata row.
     """
 
-    def __init__(
-        self, suite: BackendConformance, side: str, port: int, folder: Path, place: Place
-    ) -> None:
+    def __init__(self, suite: Backend, side: str, port: int, folder: Path, place: Place) -> None:
         super().__init__(suite, side, port, folder, place)
         # The backend's threads append to this too, so it is only ever popped, never replaced.
         self._notes: deque[Note] = deque()

@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from kvpoll.engines.watch import statuses
+from kvpoll.engines.watch.recorder import statuses
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
-from kvpoll.testing.backend_cluster import NAMES
+from kvpoll.spec.vocabulary import POLL_NAMES, POLL_NUMBERS, TERMINAL_POLLS
 
 UNOPENED: Final = ("Absent", "Announced")
 """The states without a sender or receiver. In the second, a message has created the room."""
@@ -43,7 +42,7 @@ class Polls:
 
     def polled(self, number: int, poll: int) -> None:
         """Note a result of ``poll``."""
-        result = NAMES[poll]
+        result = POLL_NAMES[poll]
         state = self._states.get(number)
         if result == "Bootstrapping" and state is None and self._is_room_in_use(number):
             # A backend may take some time to reject the second request of a room.
@@ -60,11 +59,13 @@ class Polls:
         owner = self._owners.get(room)
         if owner is not None and self._states.get(owner) not in UNOPENED:
             if self._results.get(owner) not in TERMINAL_POLLS:
-                self._move(owner, "StatusStored", NAMES[poll])
+                self._move(owner, "StatusStored", POLL_NAMES[poll])
             return
         # No sender or receiver has the room, so a message has caused this.
         numbers = [number for number, job in self._jobs.items() if job.room == room]
-        is_destination = NAMES[poll] == "WaitingForInput" and NodeName.parse(self._node).is_prefill
+        is_destination = (
+            POLL_NAMES[poll] == "WaitingForInput" and NodeName.parse(self._node).is_prefill
+        )
         fact = "DestinationRegistered" if is_destination else "StatusStored"
         if numbers:
             self._move(numbers[-1], fact, "Announced")

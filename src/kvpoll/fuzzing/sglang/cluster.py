@@ -5,10 +5,10 @@ from __future__ import annotations
 from abc import abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
+from kvpoll.fuzzing.backend.declaration import Backend
 from kvpoll.fuzzing.case import Node
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
-from kvpoll.testing.backend import BackendConformance
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.sglang.collectives import World
@@ -23,7 +23,7 @@ class SGLangCluster(EngineCluster):
     * reopened: the rooms of retracted requests.
     """
 
-    suite: ClassVar[BackendConformance]
+    suite: ClassVar[Backend]
     backend: ClassVar[str]
     jobs: dict[int, Job]
     worlds: dict[Node, World]

@@ -14,7 +14,7 @@ from typing import Final, cast
 from kvpoll.fuzzing.checks import sources
 from kvpoll.fuzzing.checks.calls import STORE, Calls, brief, signature
 from kvpoll.fuzzing.playing.cluster import Job
-from kvpoll.testing.backend_cluster import NAMES
+from kvpoll.spec.vocabulary import POLL_NAMES
 
 RECORDED_METHODS: Final = (
     "__init__",
@@ -69,7 +69,7 @@ class Contract:
             if name == "failure_exception" and job and state == "Failed":
                 self._calls.breach(at, job, SILENT_FAILURE, state, sources.definition(method))
             return result
-        poll = NAMES.get(cast(int, result))
+        poll = POLL_NAMES.get(cast(int, result))
         if poll is None:
             record(brief(result))
             self._calls.breach(at, job, INVALID_POLL, state, sources.definition(method))
@@ -86,4 +86,6 @@ class Contract:
             if frame.f_code.co_name != STATUS_SETTER
         )
         at = self._calls.now()
-        self._calls.add(at, job, STORE, NAMES[poll], sources.in_connector(frames), is_poll=True)
+        self._calls.add(
+            at, job, STORE, POLL_NAMES[poll], sources.in_connector(frames), is_poll=True
+        )

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 from kvpoll.fuzzing import architecture, limits
 from kvpoll.fuzzing.adapter_options import TRANSPORTS, kvpoll_paths
+from kvpoll.fuzzing.backend.built_in import BUILT_IN, LAUNCHED, title_of
+from kvpoll.fuzzing.backend.declaration import Backend
 from kvpoll.fuzzing.case import (
     SIDES,
     THREAD_HOLD,
@@ -35,8 +37,6 @@ from kvpoll.fuzzing.sglang.promises import promises_of
 from kvpoll.fuzzing.virtual.kernel import Kernel
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.catalogue import Observer, observed_by
-from kvpoll.testing.backend import BackendConformance
-from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.sglang.front import Front
@@ -72,7 +72,7 @@ SCHEDULER_MODULES: Final = (
 """The modules of ``sglang.srt`` whose branches guide a search."""
 
 
-def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
+def sglang_over(suite: Backend) -> type[EngineCluster]:
     """Return the driver for SGLang's schedulers over the backend of a suite."""
     built_in = (name for name, suite_class in BUILT_IN.items() if isinstance(suite, suite_class))
     # Any valid name will do for a user's backend, because ``launch`` substitutes its classes.

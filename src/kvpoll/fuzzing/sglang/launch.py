@@ -14,13 +14,13 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from kvpoll.fuzzing import limits
+from kvpoll.fuzzing.backend.declaration import Backend, BackendClasses
 from kvpoll.fuzzing.case import Case, Node
 from kvpoll.fuzzing.given import parse_flags
 from kvpoll.fuzzing.sglang import events, hicache, host, options
 from kvpoll.fuzzing.system.rebinding import around
 from kvpoll.fuzzing.virtual import private
 from kvpoll.spec.source import BadInput
-from kvpoll.testing.backend import BackendClasses, BackendConformance
 
 # isort: split
 from sglang.srt import server_args
@@ -46,7 +46,7 @@ class Started(BaseException):
         self.event_loop = event_loop
 
 
-def install(suite: BackendConformance, classes: BackendClasses) -> None:
+def install(suite: Backend, classes: BackendClasses) -> None:
     """Prepare SGLang's launcher to run in a virtual process, with the classes of a suite."""
     server_args.ServerArgs.add_cli_args(PARSER)
     events.install()
@@ -57,7 +57,7 @@ def install(suite: BackendConformance, classes: BackendClasses) -> None:
     scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)
 
 
-def _substitute_classes(suite: BackendConformance, classes: BackendClasses) -> None:
+def _substitute_classes(suite: Backend, classes: BackendClasses) -> None:
     """Make SGLang use the suite's classes, whatever backend its flags name."""
     this_process = SimpleNamespace(is_mla=False)
     private.variable(this_process, "is_mla")

@@ -6,6 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
+from kvpoll.fuzzing.backend.declaration import Backend
 from kvpoll.fuzzing.case import Node
 from kvpoll.fuzzing.checks import tables
 from kvpoll.fuzzing.playing.cluster import Job
@@ -25,7 +26,6 @@ from kvpoll.fuzzing.sglang.pools import Pools
 from kvpoll.fuzzing.system.rebinding import around
 from kvpoll.fuzzing.virtual import private
 from kvpoll.spec import trace
-from kvpoll.testing.backend import BackendConformance
 
 # isort: split
 from sglang.srt.managers.scheduler import Scheduler
@@ -298,7 +298,7 @@ class _Hook(NamedTuple):
     method: host.Hook
 
 
-def install(suite: BackendConformance) -> None:
+def install(suite: Backend) -> None:
     """Adapt SGLang, and hook its classes and those of the backend."""
     host.install(model.Shell)
     classes = suite.classes()  # Called once, because each call may define new classes.

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from kvpoll.fuzzing.checks import polls
 from kvpoll.fuzzing.playing.cluster import Job
 from kvpoll.fuzzing.sglang import contract
-from kvpoll.testing.backend_cluster import NAMES
+from kvpoll.spec.vocabulary import POLL_NAMES
 
 if TYPE_CHECKING:
     from sglang.srt.disaggregation.base.conn import BaseKVManager, BaseKVReceiver, BaseKVSender
@@ -73,7 +73,7 @@ class Transfers:
 
     def _poll(self, original: Callable[..., int], transfer: BaseKVSender | BaseKVReceiver) -> int:
         poll = original(transfer)
-        if transfer in self._job_numbers and poll in NAMES:
+        if transfer in self._job_numbers and poll in POLL_NAMES:
             self._polls.polled(self._job_numbers[transfer], int(poll))
         return poll
 

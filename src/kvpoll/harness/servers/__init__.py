@@ -6,6 +6,7 @@ Read in this order:
 * ``vllm`` and ``sglang``: each engine's subclasses. ``model``: the tiny model that they serve.
 * ``failure``: why a server did not start. ``process_tree``: how all its processes are killed.
 * ``bootstrap``: the faults of the bootstrap server inside SGLang's prefill.
+* ``sglang_rank``: a rank without a server, for the fuzzer and the backend conformance suite.
 * What an engine lacks on a CPU: ``plain_cpu`` for both, ``vllm_on_cpu`` for vLLM, and
   ``cpu_stubs``, ``cpu_kernels``, ``cpu_attention`` and ``cpu_drafts`` for SGLang.
 """

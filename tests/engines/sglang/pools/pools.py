@@ -28,7 +28,7 @@ from sglang.srt.runtime_context import get_disagg, get_parallel, get_spec
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from kvpoll.engines.sglang import plugin
-from kvpoll.testing import sglang_rank
+from kvpoll.harness.servers import sglang_rank
 
 LAYERS = range(4)
 """The layers of each model. A hybrid one has full attention in the odd layers."""

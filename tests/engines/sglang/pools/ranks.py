@@ -18,6 +18,8 @@ from sglang.srt.disaggregation import utils
 from sglang.srt.plugins import hook_registry
 
 from kvpoll.engines.sglang import caches, releases
+from kvpoll.fuzzing.backend.built_in import BUILT_IN
+from kvpoll.harness.servers import sglang_rank
 from kvpoll.harness.servers.server import DELAY
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Worker
@@ -25,9 +27,8 @@ from kvpoll.runtime import transports
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.spec import protocol
-from kvpoll.testing import sglang_rank
-from kvpoll.testing.backend_cluster import NAMES, until
-from kvpoll.testing.sglang_backends import BUILT_IN
+from kvpoll.spec.vocabulary import POLL_NAMES
+from kvpoll.testing.backend_cluster import until
 
 LIMIT_S = 120
 PAGES = {"prefill": [3, 1, 2], "decode": [6, 2, 4]}
@@ -56,7 +57,7 @@ def prepare_forks():
     """Do once what would take each rank seconds."""
     protocol.load()
     releases.check()
-    for name in transports.NAMES:
+    for name in transports.POLL_NAMES:
         transports.properties_of(name)
     for feature in (releases.WATCHING, releases.SAMPLES, releases.HEALTH):
         releases.plugin_has(feature)
@@ -234,7 +235,7 @@ class Servers:
 
     def polls(self, side):
         """Return the latest polls of the current request on a side's ranks."""
-        return {NAMES[polls[-1]] for polls in self.call(side, "polls", self.number)}
+        return {POLL_NAMES[polls[-1]] for polls in self.call(side, "polls", self.number)}
 
     def wait(self, side, wanted):
         """Wait for a poll on all ranks. An AssertionError has decode's cause of a failure."""

@@ -27,9 +27,9 @@ from sglang.srt.disaggregation.base.conn import KVArgs, StateType
 
 from kvpoll.engines.sglang import caches
 from kvpoll.engines.sglang import groups as sglang_groups
+from kvpoll.harness.servers import sglang_rank
 from kvpoll.runtime.pools.matching import mismatch
 from kvpoll.runtime.pools.plan import Copier
-from kvpoll.testing import sglang_rank
 from kvpoll.testing.backend_cluster import Process, until
 
 pytestmark = pytest.mark.engines

@@ -12,7 +12,7 @@ from statistics import median
 from types import SimpleNamespace
 from typing import Final
 
-from kvpoll.testing import sglang_rank  # isort: skip  # It prepares the import of SGLang.
+from kvpoll.harness.servers import sglang_rank  # isort: skip  # It prepares the import of SGLang.
 
 import numpy as np
 import torch.distributed as dist
@@ -24,9 +24,9 @@ from tools.bench.fleet.figures import SchedulerFigures
 from tools.bench.fleet.remote import Remote, call_together, until
 
 from kvpoll.engines.sglang import releases, stages
+from kvpoll.fuzzing.backend.built_in import BUILT_IN
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.runtime import KVPoll
-from kvpoll.testing.sglang_backends import BUILT_IN
 
 PROMPT_TOKENS: Final = 131_072
 LONG_REQUESTS: Final = 15

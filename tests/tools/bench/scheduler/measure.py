@@ -24,7 +24,7 @@ from tools.bench.scheduler.figures import Comparison
 from tools.bench.scheduler.loads import CALM
 
 from kvpoll.engines.watch import VARIABLE
-from kvpoll.judge.watched import Recordings
+from kvpoll.engines.watch.checks import Recordings
 
 CONNECTING = CALM._replace(length_s=0.5)
 """A first stream, which is not measured."""

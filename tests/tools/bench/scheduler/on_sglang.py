@@ -25,10 +25,10 @@ from tools.bench.scheduler.passes import DecodePasses, PrefillPasses
 from tools.bench.scheduler.stream import SHORT_TOMBSTONES, Stream, play
 from tools.bench.scheduler.watched import WatchedCalls
 
+from kvpoll.fuzzing.backend.built_in import BUILT_IN
+from kvpoll.harness.servers import sglang_rank
 from kvpoll.harness.workers.ports import free_port
 from kvpoll.harness.workers.worker import Report, Worker
-from kvpoll.testing import sglang_rank
-from kvpoll.testing.sglang_backends import BUILT_IN
 
 if TYPE_CHECKING:
     from sglang.srt.disaggregation.base.conn import BaseKVReceiver, BaseKVSender, KVArgs

@@ -88,7 +88,7 @@ class Side:
         os.environ.update(UCX_TLS="self,tcp", UCX_NET_DEVICES="lo")
         nic.install(library, PAGE_BYTES)
         if os.environ.get(watch.VARIABLE):
-            import_module("kvpoll.engines.watch.vllm").install()
+            import_module("kvpoll.engines.watch.recorder.vllm").install()
         self._engine = _start_engine(model, library, is_kvpoll, side)
 
         in_scheduler = self._engine.scheduler.connector

@@ -10,7 +10,8 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 from kvpoll.engines.sglang import hooks
-from kvpoll.engines.watch import VARIABLE, sglang
+from kvpoll.engines.watch import VARIABLE
+from kvpoll.engines.watch.recorder import sglang
 
 
 class WatchedCalls:

@@ -9,11 +9,12 @@ from types import SimpleNamespace
 import pytest
 from support.recordings import Recorded
 
-from kvpoll.engines.watch import files, recorder, sglang
-from kvpoll.engines.watch.recorder import Recorder, observing
-from kvpoll.engines.watch.vllm_events import VllmEvents
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recorder import files, recorder, sglang
+from kvpoll.engines.watch.recorder.recorder import Recorder, observing
+from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
 from kvpoll.judge import Trace
-from kvpoll.spec import recording, trace
+from kvpoll.spec import trace
 
 HEADER = recording.Header(node="p", role="prefill", engine="E", connector="C", server="s")
 

@@ -12,9 +12,10 @@ from typing import Any, Final
 
 import msgspec
 
-from kvpoll.spec import file_limits, recording
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recording import Header
+from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import is_gzipped, note_input, refuse_wide_text
-from kvpoll.spec.recording import Header
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import DECODER, Marked
 

@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
-from kvpoll.engines.watch import vllm_metrics
-from kvpoll.engines.watch.recorder import NotWatchable, Recorder, observing, setting_up
-from kvpoll.engines.watch.vllm_blocks import Blocks, Filled, Unloaded
-from kvpoll.engines.watch.vllm_events import VllmEvents
-from kvpoll.spec import recording
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recorder import vllm_metrics
+from kvpoll.engines.watch.recorder.recorder import NotWatchable, Recorder, observing, setting_up
+from kvpoll.engines.watch.recorder.vllm_blocks import Blocks, Filled, Unloaded
+from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
 from kvpoll.spec.invariants.monitor import Recent
 
 logger = logging.getLogger("vllm.kvpoll.watch")

@@ -9,8 +9,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Final
 
-from kvpoll.judge.watched.offers import Activity, Commit, Offer, Party, Receipt
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks.offers import Activity, Commit, Offer, Party, Receipt
+from kvpoll.spec import trace
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.invariants.catalogue import Observer, observed_by
 from kvpoll.spec.invariants.monitor import REMEMBERED

@@ -18,9 +18,9 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from kvpoll.engines.watch import VARIABLE
-from kvpoll.engines.watch.events import Events
-from kvpoll.engines.watch.files import Files
-from kvpoll.spec.recording import Header
+from kvpoll.engines.watch.recorder.events import Events
+from kvpoll.engines.watch.recorder.files import Files
+from kvpoll.engines.watch.recording import Header
 
 FLUSH_S: Final = 1.0
 """The time between two writes. A killed rank loses the events of this last period."""

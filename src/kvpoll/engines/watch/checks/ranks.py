@@ -6,10 +6,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from kvpoll.judge.watched.checks import Checks
-from kvpoll.judge.watched.files import Source
-from kvpoll.judge.watched.offers import Activity, Commit, Key, Offer, Offers, Receipt, Transfer
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks.files import Source
+from kvpoll.engines.watch.checks.monitors import Checks
+from kvpoll.engines.watch.checks.offers import (
+    Activity,
+    Commit,
+    Key,
+    Offer,
+    Offers,
+    Receipt,
+    Transfer,
+)
+from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import GONE, Recent
 from kvpoll.spec.trace import Pair
 

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import OPENING, Recent
 from kvpoll.spec.vocabulary import Incarnation
 

@@ -8,15 +8,15 @@ Read in this order:
 
 * ``recordings``: the entry point. ``files`` finds and reads the files of each rank.
 * ``ranks``: what is known of one rank so far. ``offers`` pairs its messages with its peers'.
-* ``checks`` runs the monitors on one rank.
+* ``monitors`` runs the monitors on one rank.
 * ``findings`` sorts the violations by their harm, ``waits`` lists who waits for what, and
   ``report`` has the result.
 * ``incident`` prepares one request for ``kvpoll view``.
 """
 
-from kvpoll.judge.watched.files import has_recordings
-from kvpoll.judge.watched.findings import Finding
-from kvpoll.judge.watched.recordings import Recordings
-from kvpoll.judge.watched.report import Report
+from kvpoll.engines.watch.checks.files import has_recordings
+from kvpoll.engines.watch.checks.findings import Finding
+from kvpoll.engines.watch.checks.recordings import Recordings
+from kvpoll.engines.watch.checks.report import Report
 
 __all__ = ["Finding", "Recordings", "Report", "has_recordings"]

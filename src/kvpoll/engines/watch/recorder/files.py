@@ -11,7 +11,7 @@ from typing import BinaryIO, Final
 import msgspec
 from msgspec.structs import replace
 
-from kvpoll.spec.recording import Header
+from kvpoll.engines.watch.recording import Header
 from kvpoll.spec.trace import Event
 
 FILE_BYTES: Final = 16 << 20

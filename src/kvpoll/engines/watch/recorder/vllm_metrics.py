@@ -17,8 +17,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.engines.watch.files import Files, file_stem
-from kvpoll.engines.watch.recorder import folder
+from kvpoll.engines.watch.recorder.files import Files, file_stem
+from kvpoll.engines.watch.recorder.recorder import folder
 
 WRONG: Final = "kvpoll_watch_wrong_kv_requests"
 CHECKED: Final = "kvpoll_watch_checked_requests"

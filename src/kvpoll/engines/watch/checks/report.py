@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from kvpoll.judge.watched.findings import Finding, Harm
-from kvpoll.judge.watched.ranks import Rank
-from kvpoll.judge.watched.waits import Silence, Wait
+from kvpoll.engines.watch.checks.findings import Finding, Harm
+from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.waits import Silence, Wait
+from kvpoll.engines.watch.recording import Header
 from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.recording import Header
 
 
 @dataclass(frozen=True)

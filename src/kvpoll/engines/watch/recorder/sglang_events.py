@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from kvpoll.engines.watch.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recorder.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
+from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import REMEMBERED, Recent
-from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.spec.vocabulary import POLL_NAMES, POLL_NUMBERS
 
-POLLS: Final = {number: name for name, number in POLL_NUMBERS.items()}
 ANNOUNCED: Final = "Announced"
 
 CONFIRM_S: Final = 10.0
@@ -71,7 +71,7 @@ class SglangEvents(Events):
         if self._role == "receiver":
             self._by_key.remember(key, transfer)
         # Decode's pages may have arrived since the poll was read.
-        name = POLLS[poll]
+        name = POLL_NAMES[poll]
         if name == "Bootstrapping" and room.targets:
             name = "WaitingForInput"
         self._open(transfer, request_id, bootstrap, name)
@@ -82,7 +82,7 @@ class SglangEvents(Events):
         cause = cause and cause[:TEXT_CHARACTERS_MAX]
         for transfer in room.transfers if room else ():
             if transfer.poll != ANNOUNCED:
-                self._step(transfer, "StatusStored", POLLS[poll], cause)
+                self._step(transfer, "StatusStored", POLL_NAMES[poll], cause)
 
     def addressed(self, number: int, targets: Sequence[Target]) -> None:
         """Prefill's room goes to WaitingForInput, because it has the pages of these ranks."""

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.vllm import kinds, releases
-from kvpoll.spec import recording
+from kvpoll.engines.watch import recording
 
 WHAT_BY_KEPT: Final = {
     "prompt": recording.UNLOADED_KV,

@@ -20,10 +20,16 @@ from typing import Any, ClassVar, Final
 import numpy as np
 
 from kvpoll.engines.sglang import hooks
-from kvpoll.engines.watch import statuses
-from kvpoll.engines.watch.recorder import NotWatchable, Recorder, call_note, observing, setting_up
-from kvpoll.engines.watch.sglang_events import SglangEvents, Target
-from kvpoll.spec.recording import Header
+from kvpoll.engines.watch.recorder import statuses
+from kvpoll.engines.watch.recorder.recorder import (
+    NotWatchable,
+    Recorder,
+    call_note,
+    observing,
+    setting_up,
+)
+from kvpoll.engines.watch.recorder.sglang_events import SglangEvents, Target
+from kvpoll.engines.watch.recording import Header
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 logger = logging.getLogger(__name__)

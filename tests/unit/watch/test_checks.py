@@ -7,11 +7,11 @@ import shutil
 import pytest
 from support.recordings import Recorded, SglangStory, VllmStory, copy_with_skew, late_write
 
-from kvpoll.engines.watch import files
-from kvpoll.engines.watch.sglang_events import CONFIRM_S, SglangEvents
+from kvpoll.engines.watch.checks import Recordings
+from kvpoll.engines.watch.checks.recordings import SETTLE_S
+from kvpoll.engines.watch.recorder import files
+from kvpoll.engines.watch.recorder.sglang_events import CONFIRM_S, SglangEvents
 from kvpoll.judge import Trace
-from kvpoll.judge.watched import Recordings
-from kvpoll.judge.watched.recordings import SETTLE_S
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 

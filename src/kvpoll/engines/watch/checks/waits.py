@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvpoll.judge.watched.offers import Transfer
-from kvpoll.judge.watched.ranks import Rank
+from kvpoll.engines.watch.checks.offers import Transfer
+from kvpoll.engines.watch.checks.ranks import Rank
 
 LISTED_AFTER_S: Final = 10.0
 """A shorter wait or silence is not listed."""

@@ -1,4 +1,4 @@
-"""One rank of the backend suite: does what SGLang's launcher and scheduler do, without a model.
+"""One rank of a backend: does what SGLang's launcher and scheduler do, without a model.
 
 Importing this module imports SGLang, with stand-ins for the GPU packages that are not installed.
 """
@@ -82,7 +82,7 @@ NONE_ARGS: Final = ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_c
 
 
 class Suite(Protocol):
-    """What a rank uses of ``backend.BackendConformance``, which imports this module."""
+    """What a rank uses of the declaration of its backend."""
 
     def classes(self) -> Any:
         """Return the backend's ``BackendClasses``."""

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvpoll.judge.watched.findings import classify
-from kvpoll.judge.watched.ranks import Rank
-from kvpoll.judge.watched.recordings import Recordings
-from kvpoll.judge.watched.report import Report
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks.findings import classify
+from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.recordings import Recordings
+from kvpoll.engines.watch.checks.report import Report
+from kvpoll.spec import trace
 
 CONTEXT_S: Final = 2.0
 OTHER_ROOMS_MAX: Final = 20

@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.judge.watched import report
-from kvpoll.judge.watched.files import Source, read_header, trace_paths
-from kvpoll.judge.watched.findings import Findings, New
-from kvpoll.judge.watched.offers import Offers, Party
-from kvpoll.judge.watched.ranks import Rank
-from kvpoll.judge.watched.waits import LISTED_AFTER_S, Silence, waits_of
+from kvpoll.engines.watch.checks import report
+from kvpoll.engines.watch.checks.files import Source, read_header, trace_paths
+from kvpoll.engines.watch.checks.findings import Findings, New
+from kvpoll.engines.watch.checks.offers import Offers, Party
+from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.waits import LISTED_AFTER_S, Silence, waits_of
 from kvpoll.spec.trace import Violated
 
 SLICE_S: Final = 30.0

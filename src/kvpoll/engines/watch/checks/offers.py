@@ -11,7 +11,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.vocabulary import Incarnation
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass
 
-from kvpoll.engines.watch.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
-from kvpoll.spec import recording, trace
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recorder.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
+from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.vocabulary import ROOM_MAX
 

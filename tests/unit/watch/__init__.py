@@ -1,0 +1,1 @@
+"""The watcher, without an engine."""

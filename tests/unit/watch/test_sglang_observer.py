@@ -1,0 +1,105 @@
+"""What the watcher records of an SGLang rank, on a stand-in for its KV manager."""
+
+import sys
+from types import SimpleNamespace as Record
+
+import numpy as np
+import pytest
+
+from kvpoll.engines.watch.recorder.sglang import FAKE_BACKEND, Rank
+from kvpoll.judge import Trace
+from kvpoll.spec import trace
+from kvpoll.spec.vocabulary import POLL_NUMBERS
+
+ROOM = 7
+REQUEST = Record(bootstrap_room=ROOM, rid="r")
+
+
+class Transfer(Record):
+    """A sender or a receiver."""
+
+
+@pytest.fixture(autouse=True)
+def _engine(tmp_path, monkeypatch):
+    monkeypatch.setenv("KVPOLL_WATCH", str(tmp_path))
+    monkeypatch.setitem(sys.modules, "sglang", Record(__version__="1.0.1"))
+
+
+def watched(side):
+    """Return a manager that has just opened a room, and its observer."""
+    axes = ("system_dp", "attn_dp", "pp", "attn_cp", "attn_tp")
+    manager = Record(
+        disaggregation_mode=Record(value=side),
+        local_ip="here",
+        rank_port=1,
+        server_args=Record(nnodes=1, port=30000),
+        request_status={},
+        failure_records={},
+        transfer_infos={},
+        **{f"{axis}_rank": 0 for axis in axes},
+        **{f"{axis}_size": 1 for axis in axes},
+    )
+    rank = Rank(manager, "mooncake")
+    manager.request_status[ROOM] = POLL_NUMBERS["Bootstrapping"]
+    return manager, rank
+
+
+def recorded(rank, kind):
+    assert rank.recorder.is_on
+    rank.recorder.flush()
+    [path] = rank.recorder.files.folder.iterdir()
+    return [event for event in Trace(str(path)) if isinstance(event, kind)]
+
+
+def receiver(kind=Transfer, *, require_staging=False):
+    peers = [{"rank_ip": "prefill", "rank_port": port, "is_dummy": port == 2} for port in (1, 2)]
+    return kind(bootstrap_infos=peers, require_staging=require_staging, kvpoll_watch_key=None)
+
+
+@pytest.mark.parametrize(("require_staging", "pages"), [(False, [3, 4]), (True, [])])
+def test_decode_offers_its_pages_unless_prefill_writes_to_a_staging_buffer(require_staging, pages):
+    _, rank = watched("decode")
+    transfer = receiver(require_staging=require_staging)
+    rank.receiver_created(Record(kv_receiver=transfer, req=REQUEST))
+    indices = np.array([3, 4])
+    rank.publishes(transfer, indices, 0)
+    indices[:] = 0  # SGLang may reuse the array before the recorder's thread reads it.
+    rank.releases(REQUEST)
+    assert [list(event.pages) for event in recorded(rank, trace.Reserved)] == [pages]
+    assert len(recorded(rank, trace.Sent)) == 1, "a dummy rank gets no offer"
+    assert len(recorded(rank, trace.Released)) == 1
+
+
+def test_a_health_check_is_not_recorded():
+    _, rank = watched("decode")
+    fake = type("Fake", (Record,), {"__module__": FAKE_BACKEND})
+    rank.receiver_created(Record(kv_receiver=receiver(fake), req=REQUEST))
+    assert recorded(rank, trace.Stepped) == []
+
+
+def test_a_failure_in_the_status_table_is_recorded_with_its_cause():
+    manager, rank = watched("decode")
+    rank.receiver_created(Record(kv_receiver=receiver(), req=REQUEST))
+    manager.failure_records[ROOM] = "timed out"
+    manager.request_status[ROOM] = POLL_NUMBERS["Failed"]
+    manager.request_status.pop(ROOM)
+    steps = recorded(rank, trace.Stepped)
+    assert [step.poll_after for step in steps] == ["Bootstrapping", "Failed", "Absent"]
+    assert steps[1].cause == "timed out"
+
+
+@pytest.mark.parametrize(("result", "is_ok"), [(0, True), ((True, False), True), (-1, False)])
+def test_a_write_goes_to_the_ranks_that_are_no_dummies_and_ends_as_the_library_says(result, is_ok):
+    manager, rank = watched("prefill")
+    rank.sender_created(None, None, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
+    manager.transfer_infos[ROOM] = {
+        port: Record(endpoint="decode", dst_port=port, dst_aux_index=0, is_dummy=port == 2)
+        for port in (1, 2)
+    }
+    manager.request_status[ROOM] = POLL_NUMBERS["WaitingForInput"]
+    rank.took_chunk(Record(room=ROOM))
+    rank.writes(manager, [])
+    rank.writes(manager, ["block"])
+    rank.wrote(result)
+    assert [event.target for event in recorded(rank, trace.WritePosted)] == ["decode:1"]
+    assert [event.ok for event in recorded(rank, trace.WriteSettled)] == [is_ok]
