@@ -79,7 +79,7 @@ def warn_if_newer(release: Release) -> None:
         _log.warning(
             "%s %s is newer than the releases that kvpoll was tested with. It is unverified %s. "
             "If that has changed, a failed request can overwrite the KV of another. "
-            "Install %s, upgrade kvpoll, or run `make check-newest NEWEST_OF=libraries`",
+            "Install %s, upgrade kvpoll, or run `make check-newest-libraries`",
             library.title,
             release.version,
             library.unverified,

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 import pytest
 
 if not (IS_VLLM := bool(find_spec("vllm"))) and not find_spec("sglang"):
-    pytest.skip("needs an engine: make test-vllm", allow_module_level=True)
+    pytest.skip("needs an engine: make test-adapter ENGINE=vllm", allow_module_level=True)
 
 from transformers import AutoConfig
 

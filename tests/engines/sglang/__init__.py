@@ -1,1 +1,1 @@
-"""The SGLang adapter: ``make test-sglang``."""
+"""The SGLang adapter: ``make test-adapter ENGINE=sglang``."""

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 import pytest
 
 if find_spec("sglang") is None or version("sglang") < "1":
-    pytest.skip("needs SGLang 1.0: make test-pair-sglang", allow_module_level=True)
+    pytest.skip("needs SGLang 1.0: make test-pair ENGINE=sglang", allow_module_level=True)
 
 from engines.sglang.support.legs import has_traced
 from engines.support.asking import alone, answered, is_free

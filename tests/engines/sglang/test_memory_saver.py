@@ -11,7 +11,7 @@ from importlib.util import find_spec
 import pytest
 
 if find_spec("sglang") is None:
-    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+    pytest.skip("needs SGLang: make test-adapter ENGINE=sglang", allow_module_level=True)
 
 import requests
 from engines.sglang.support.legs import ADMIN_KEY, administer, half_sent, leg, load
@@ -39,7 +39,9 @@ DEPLOYMENTS = {
 @pytest.fixture(scope="module", params=DEPLOYMENTS)
 def pair(request, model, tmp_path_factory):
     if request.param != "tcp" and len(socket.if_nameindex()) > 1:
-        pytest.skip("the library listens on all interfaces: make test-memory-saver")
+        pytest.skip(
+            "the library listens on all interfaces: make check-release ARGS=sglang-memory-saver"
+        )
     options, prefill_flags = DEPLOYMENTS[request.param]
     started = SGLangPair(
         model,

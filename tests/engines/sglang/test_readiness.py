@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 if find_spec("sglang") is None:
-    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+    pytest.skip("needs SGLang: make test-adapter ENGINE=sglang", allow_module_level=True)
 
 import psutil
 import requests

@@ -23,7 +23,7 @@ from unittest import mock
 import pytest
 
 if find_spec("sglang") is None:
-    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+    pytest.skip("needs SGLang: make test-adapter ENGINE=sglang", allow_module_level=True)
 
 from engines.sglang.support.legs import ADMIN_KEY, administer
 from engines.support import claimed_amx, renamed_internals

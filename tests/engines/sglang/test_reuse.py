@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 if find_spec("sglang") is None:
-    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+    pytest.skip("needs SGLang: make test-adapter ENGINE=sglang", allow_module_level=True)
 if version("sglang") >= "1":
     pytest.skip("this release waits by itself", allow_module_level=True)
 

@@ -1,5 +1,5 @@
 """SGLang serves through kvpoll: real servers, real hand-overs, the tokens of a single server. Needs
-``make test-sglang``.
+``make test-adapter ENGINE=sglang``.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 import pytest
 
 if find_spec("sglang") is None:
-    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+    pytest.skip("needs SGLang: make test-adapter ENGINE=sglang", allow_module_level=True)
 
 import requests
 from engines.sglang.support.rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses

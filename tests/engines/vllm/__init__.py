@@ -1,1 +1,1 @@
-"""The vLLM adapter: ``make test-vllm``."""
+"""The vLLM adapter: ``make test-adapter ENGINE=vllm``."""

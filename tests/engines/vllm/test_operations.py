@@ -1,5 +1,5 @@
 """Real vLLM servers behind a proxy, with injected exceptions, and during an update. Needs
-``make test-vllm``.
+``make test-adapter ENGINE=vllm``.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """vLLM serves through kvpoll: real servers, real hand-overs, the tokens of a single server. Needs
-``make test-vllm``.
+``make test-adapter ENGINE=vllm``.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def hooks_in(source: str) -> dict[str, list[str]]:
 @pytest.mark.ci_newest
 @pytest.mark.ci
 def test_the_interface_is_as_the_connector_knows_it() -> None:
-    """Fails for a hook that is new, gone or changed. ``make test-newest`` runs it on
+    """Fails for a hook that is new, gone or changed. ``make test-release`` runs it on
     every release.
     """
     from vllm.distributed.kv_transfer.kv_connector.v1 import base

@@ -1,5 +1,5 @@
 """On real vLLM servers a healthy request does not time out, and a failed one ends promptly. Needs
-``make test-vllm``.
+``make test-adapter ENGINE=vllm``.
 
 Most tests use the ``fail`` policy: with ``recompute`` a failed transfer gives the right tokens too.
 """

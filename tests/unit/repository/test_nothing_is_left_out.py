@@ -23,12 +23,11 @@ NOT_SUITES = {
     "for developers": "lint format clean check-release",
     "demonstrations": "demo serve-vllm serve-sglang watch-vllm",
     "generators, whose output the tests compare": "docs figures matrix-sample",
-    "measurements, which neither pass nor fail": "bench recall upstream sameness incidents day fuzz-gate check-recipes",
-    "a selection of the suite engines": "test-doctor",
+    "measurements, which neither pass nor fail": "bench recall upstream incidents day fuzz-gate check-recipes",
 }
 """The targets of `make help-all` that need not run for a release."""
 
-MEASUREMENTS = "backends mutants sameness-simulations fuzz-lmcache fuzz-pegaflow confirm-findings"
+MEASUREMENTS = "backends mutants fuzz-lmcache fuzz-pegaflow confirm-findings"
 """Measurements that may call pytest. They are no parts, and their tests need not be in one."""
 
 RUN_BY_A_TEST = {
@@ -83,13 +82,9 @@ def all_steps():
 
 @functools.cache
 def printed_by_make(*arguments):
-    """What make would run. It runs the lines that call make even with -n, so it gets a shell that
-    does nothing.
-    """
+    """What make would run."""
     inherited = dict.fromkeys(["MAKEFLAGS", "ARGS", "TESTS", "MARKERS", "PART", "RDMA_DEVICES"])
-    return processes.run(
-        ["make", "-n", "SHELL=true", *arguments], cwd=ROOT, variables=inherited
-    ).stdout
+    return processes.run(["make", "-n", *arguments], cwd=ROOT, variables=inherited).stdout
 
 
 def pytest_commands(steps):
@@ -174,39 +169,32 @@ def test_every_test_runs_in_ci_or_before_a_release(tmp_path):
     ]
 
 
-@pytest.mark.slow
 def test_every_suite_of_make_help_runs_in_ci_or_before_a_release():
-    """Some suites are scripts, of which pytest knows nothing. A suite may run as its parts, such as
-    test-dynamo-vllm.
-    """
+    """Some suites are scripts, of which pytest knows nothing."""
     listed = set(
         re.findall(
             r"^  make ([\w-]+)", processes.run(["make", "help-all"], cwd=ROOT).stdout, re.MULTILINE
         )
     )
     exempt = " ".join(NOT_SUITES.values()).split()
-    # The other test checks the suites that are divided by their files.
-    called = {word for step in all_steps() for word in step} | {"test-deployments"}
-    if {"combinations-newest-vllm", "combinations-newest-sglang"} <= called:
-        called.add("combinations-newest")  # Its parts pass arguments, so their commands differ.
-    commands = {line for step in all_steps() for line in printed_by_make(*step).splitlines()}
+    called = {word for step in all_steps() for word in step}
     assert set(exempt) <= listed
-    suites = listed - set(exempt) - called
-    assert [
-        name for name in sorted(suites) if not set(printed_by_make(name).splitlines()) <= commands
-    ] == []
+    assert sorted(listed - set(exempt) - called) == []
 
 
-def test_the_parts_run_every_release_that_test_newest_does():
+def test_the_parts_run_every_supported_release():
     def releases(*step):
-        return set(" ".join(re.findall(r"for release in (.*?);", printed_by_make(*step))).split())
+        return set(re.findall(r"\.venv-\w+/releases/[\w.]+", printed_by_make(*step)))
 
-    steps = [part.make for part in PARTS.values() if "test-newest" in part.make]
-    assert (
-        {release for step in steps for release in releases(*step)}
-        == releases("test-newest")
-        != set()
-    )
+    steps = [part.make for part in PARTS.values() if "test-release" in part.make]
+    supported = releases("test-release", "RELEASE=others")
+    assert len(supported) > 2
+    assert {release for step in steps for release in releases(*step)} == supported
+
+
+def test_an_unknown_engine_is_refused():
+    done = processes.run(["make", "-n", "test-adapter", "ENGINE=vlm"], cwd=ROOT, status=2)
+    assert "give vllm or sglang" in done.stderr
 
 
 def test_the_parts_divide_all_of_the_rdma_tests():

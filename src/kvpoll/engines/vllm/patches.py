@@ -9,7 +9,7 @@ first use in either order:
 * those of the scheduler and the engine core, when the scheduler is created;
 * the API server's, when it imports the connector, which is before it builds its app.
 
-``make test-first-token`` runs both orders on a CPU.
+``make check-release ARGS=vllm-first-token`` runs both orders on a CPU.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Further models, parallel layouts and routers: ``make test-deployments-sglang``."""
+"""Further models, parallel layouts and routers: ``make test-deployments ENGINE=sglang``."""

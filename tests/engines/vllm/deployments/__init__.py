@@ -1,1 +1,1 @@
-"""Further models, caches and routers: ``make test-deployments-vllm``."""
+"""Further models, caches and routers: ``make test-deployments ENGINE=vllm``."""

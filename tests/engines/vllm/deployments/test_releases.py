@@ -1,4 +1,4 @@
-"""Each kind of cache on whichever vLLM is importable. ``make test-newest`` runs this on every
+"""Each kind of cache on whichever vLLM is importable. ``make test-release`` runs this on every
 supported release.
 """
 

@@ -1,1 +1,0 @@
-"""Lists the branches of ``statemachine/`` that only real engines execute."""
