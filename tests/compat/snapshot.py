@@ -423,11 +423,7 @@ def integration() -> Json:
     project = tomllib.loads((package.parents[1] / "pyproject.toml").read_text(encoding="utf-8"))[
         "project"
     ]
-    source = next(
-        each
-        for each in (package / "engines/vllm.py", package / "engines/vllm/connector.py")
-        if each.exists()
-    )
+    source = package / "engines/vllm/connector.py"
     vllm = ast.parse(source.read_text(encoding="utf-8"))  # it cannot be imported without vLLM
     bound = (node for node in ast.walk(vllm) if isinstance(node, ast.ClassDef | ast.alias))
     return {
