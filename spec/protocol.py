@@ -207,6 +207,12 @@ class Profile:
         """Return the overall time limit of a request. It is never shorter than ``timeouts_s``."""
         return max(self.number("request_timeout_s"), self.timeouts_s)
 
+    @property
+    def silence_s(self) -> float:
+        """Return how long a peer may be silent, in seconds, before it counts as lost."""
+        misses = max(self.number("heartbeat_max_silent"), self.number("heartbeat_max_failure"))
+        return misses * self.number("heartbeat_interval_s")
+
     @functools.cached_property
     def digest(self) -> str:
         """Return a hash of the tables and values in effect.
@@ -328,6 +334,7 @@ class Protocol:
             engine_stall_s=profile.number("engine_stall_s"),
             heartbeat_s=profile.number("heartbeat_interval_s"),
             failover_s=profile.number("failover_wait_s"),
+            queue_s=profile.silence_s + profile.number("takeover_wait_s"),
         )
 
     def defect(self, name: str) -> Defect:

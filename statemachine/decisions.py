@@ -71,7 +71,7 @@ stages_drop_local_failures = _decided("pp_decision", "consensus_or_local_failed"
 probes_ranks = _decided("liveness_probe", "ranks")
 watches_server = _decided("server_restart", "noticed")
 asks_together = _decided("endpoint_retry", "yes")
-_routes_by_address = _decided("route_cache", "by_address")
+routes_by_address = _decided("route_cache", "by_address")
 registers_until_heard = _decided("dp_registration", "until_heard")
 _blocks = _decided("http_calls", "blocking")
 _shares_attempts = _decided("topology_count", "shared")
@@ -184,7 +184,7 @@ def may_use(profile: Profile, is_usable: bool) -> bool:
 
     is_usable: the peer table has no objection, such as that the process is lost.
     """
-    return is_usable or _routes_by_address(profile)
+    return is_usable or routes_by_address(profile)
 
 
 # -- which prefill DP rank runs a room. ``placement.py`` combines these.

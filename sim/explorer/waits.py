@@ -43,12 +43,11 @@ def _timers_s(profile: Profile, *limited: Limited) -> list[float]:
 
 def patience_of(profile: Profile) -> Patience:
     """Return the waits of a profile."""
-    misses = max(profile.number("heartbeat_max_silent"), profile.number("heartbeat_max_failure"))
     return Patience(
         http_s=profile.number("http_timeout_s"),
         retries_s=min(_registering_s(profile), _looking_up_s(profile)),
         # The first heartbeat may be due at once.
-        heartbeats_s=(misses - 1) * profile.number("heartbeat_interval_s"),
+        heartbeats_s=profile.silence_s - profile.number("heartbeat_interval_s"),
         deadline_s=min(_timers_s(profile, "request", "announcement", "writers")),
         request_s=min(_timers_s(profile, "request")),
         tombstone_s=min(_timers_s(profile, "record")),

@@ -34,6 +34,8 @@ from kvpoll.statemachine.prefill.chunks import Chunks
 from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
 from kvpoll.statemachine.prefill.failover import Failovers
 from kvpoll.statemachine.prefill.registration import Registrar
+from kvpoll.statemachine.prefill.unread import Unread
+from kvpoll.statemachine.prefill.waiters import LostWaiters
 from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.messages import Destination
 from kvpoll.statemachine.ranks.rank import Rank
@@ -60,9 +62,12 @@ STORED_NAMES: Final[dict[Function, str]] = {
     Chunks._check_device: "_check_device",
     ConflictRelay.check: "check",
     Failovers._expire: "_expire",
+    LostWaiters._end_waits: "_end_waits",
+    LostWaiters._recall: "_recall",
     Registrar._refresh: "_refresh",
     Registrar._retry: "_retry",
     Registrar.register: "register",
+    Unread._forget_old: "_forget_old",
     # A decode rank
     Backoff._check: "_check",
     DecodeEndings._confirm_retry: "_confirm_retry",

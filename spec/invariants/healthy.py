@@ -37,6 +37,7 @@ OF_ARRIVALS: Final = kinds_with("spares_admitted")
 OVERLOADED: Final = "too_many_rooms"
 """A rank may refuse a request because of load only with this cause."""
 
+KILLS: Final = frozenset(kinds_with("stops_engine")).difference(OF_ARRIVALS)
 
 DOWN: Final = "down"
 UNREADY: Final = "unready"
@@ -113,6 +114,7 @@ class HealthyRequests(RequestMonitor):
         self._exposed: Recent[Pair, frozenset[str]] = Recent()
         self._draining: set[str] = set()
         self._drain_outages: set[_Outage] = set()
+        self._kills: set[_Outage] = set()
         # The first admission of each unanswered request, or the exemption of its failover.
         self._first: Recent[Pair, trace.Admitted | str] = Recent()
         # The decode ranks that have published pages for each healthy request.
@@ -242,6 +244,7 @@ class HealthyRequests(RequestMonitor):
         }
         for outage in self._strikes.keys() - self._outages.keys():
             del self._strikes[outage]
+        self._kills.intersection_update(self._outages)
 
     def _outage_exemption(self, event: trace.Admitted) -> str | None:
         """Return the exemption of a request that is admitted during an outage of its nodes."""
@@ -259,6 +262,17 @@ class HealthyRequests(RequestMonitor):
         if "own_fault" in exemptions:
             return "own_fault"
         return next(iter(exemptions), None)
+
+    def follows_restart(self, event: trace.Admitted) -> bool:
+        """Return whether nothing excuses a request but a kill of its prefill, now ready again."""
+        for outage, (cut, end_t) in self._outages.items():
+            if self._is_over(outage, end_t, event.t) or not self._is_hit(event, outage, cut):
+                continue
+            name = NodeName.parse(outage.node)
+            is_of_kill = outage in self._kills or outage.reason in (DOWN, UNREADY)
+            if end_t == math.inf or not is_of_kill or not (name.is_prefill or name.is_bootstrap):
+                return False
+        return True
 
     def _await_strike(self, admitted: trace.Admitted, outage: _Outage) -> bool:
         """Put a request's exemption off until the outage hits it. Returns whether it could.
@@ -351,6 +365,8 @@ class HealthyRequests(RequestMonitor):
         outage = _Outage(event.node, event.fault)
         if event.kind in STRIKE_FACTS and self._isolates and not self.bounds.pulls:
             self._strikes[outage] = STRIKE_FACTS[event.kind]
+        if event.kind in KILLS and self._isolates:
+            self._kills.add(outage)
         spares_admitted = event.kind in OF_ARRIVALS
         self._begin_outage(outage, Cut(targets, event.peer), spares_admitted)
 

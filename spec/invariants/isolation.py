@@ -33,6 +33,9 @@ class Served(HealthyRequests):
     L11 checks two kinds of retry instead: one that comes within ``end_s`` of a failure in the same
     room, and one that is refused as ``room_in_use``.
 
+    Once a killed prefill is ready again, no new request fails with ``prefill_lost``. Decode has
+    seen the connection close, and needs no heartbeat to look for the successor.
+
     Nor does a healthy request fail on a prefill rank that sends no KV. Decode does not wait for
     such a rank, so the request is followed beyond its response until those ranks have ended it.
     """
@@ -44,10 +47,19 @@ class Served(HealthyRequests):
         # The dummy ranks on which each request has not succeeded, with their failure if any.
         self._dummies: Recent[Pair, dict[str, str | None]] = Recent()
         self._answered: Recent[Pair, None] = Recent()
+        self._after_restart: Recent[Pair, None] = Recent()
+
+    def _outage_exemption(self, event: trace.Admitted) -> str | None:
+        exemption = super()._outage_exemption(event)
+        if exemption is None or not self.follows_restart(event):
+            return exemption
+        self._after_restart.remember(event.pair, None)
+        return None
 
     def on_admitted(self, event: trace.Admitted) -> None:
         super().on_admitted(event)
-        if event.pair in self._healthy and (dummies := dummy_ranks(event)):
+        is_healthy = event.pair in self._healthy and event.pair not in self._after_restart
+        if is_healthy and (dummies := dummy_ranks(event)):
             self._dummies.remember(event.pair, dict.fromkeys(sorted(dummies)))
 
     @staticmethod
@@ -95,6 +107,9 @@ class Served(HealthyRequests):
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
         if _is_refused_retry(event):
             self._tally.exempt("retry", event.pair)
+            return
+        if event.pair in self._after_restart and not str(event.cause).startswith("prefill_lost"):
+            self._tally.exempt("own_fault", event.pair)
             return
         evidence = liveness.NeedlessFailure(event.rid, event.cause)
         self.violate(event.t, event.node, event.pair, evidence)

@@ -106,6 +106,7 @@ class Bounds(NamedTuple):
         (S1), and a killed rank may lose its last events (S9).
     failing_s: how long a decode may fail every request of a prefill without reporting it (O2). 0
         sets no limit: the explorer's ranks forget what they would report.
+    queue_s: how long prefill may keep a computed request whose waiting decode has stopped (L9).
     """
 
     end_s: float
@@ -126,6 +127,7 @@ class Bounds(NamedTuple):
     failover_s: float = 0.0
     is_real: bool = False
     failing_s: float = 15.0
+    queue_s: float = 0.0
 
 
 class Cut(NamedTuple):

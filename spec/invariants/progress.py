@@ -33,6 +33,8 @@ SLOWING: Final = kinds_with("slows")
 LOSS_DETECTORS: Final = ("Ping", "Missed")
 """The messages by which two ranks find out that another one was lost."""
 
+KEEP_ALIVE: Final = "KeepAlive"
+
 DEATH_HEARTBEATS: Final = 3
 
 
@@ -112,7 +114,7 @@ class _Moving:
 
     states: the poll of each rank that has opened it, or "Published" once decode sent its pages.
     computed: the prefill ranks that have computed a chunk.
-    informed: the prefill ranks that have had a keep-alive while they waited for decode's pages.
+    informed: the prefill ranks that have had a keep-alive before they had decode's pages.
     is_prefill_first: the router calls decode only after prefill has answered.
     due: the deadline for its next step.
     lost: the ranks that have stopped since the two sides met.
@@ -157,7 +159,13 @@ class _Moving:
         A trace does not show which of several decode ranks has sent a keep-alive.
         """
         is_waiting = self.decode == (node,) and self.states.get(node) == "WaitingForInput"
-        return is_waiting and self.informed.issuperset(self.prefill) and not self.is_prefill_first
+        return is_waiting and self.informed.issuperset(self.prefill)
+
+    @property
+    def awaits_takeover(self) -> bool:
+        """Return whether prefill has computed it for a decode that stopped before it had memory."""
+        is_waiter_lost = any(self.states.get(node) == "WaitingForInput" for node in self.lost)
+        return self.is_prefill_first and is_waiter_lost
 
     @property
     def needs(self) -> Collection[str]:
@@ -182,8 +190,10 @@ class NoStall(PatientMonitor):
 
     If a rank stops after the two sides have met, another must fail the request within
     ``recover_s`` and ``DEATH_HEARTBEATS`` heartbeats. So must prefill if decode's only rank stops
-    after it has reported that it waits for memory, unless the router has prefill's answer already.
-    After any other stop, only L1 remains.
+    after it has reported that it waits for memory. If prefill reads the request within ``queue_s``
+    after that, its time counts from then. If the router has prefill's answer already, prefill has
+    only ``queue_s`` and those heartbeats, also once the client has its failure. After any other
+    stop, only L1 remains.
 
     The clock starts again when a heartbeat between two of its ranks, or the answer, is lost. Each
     such loss delays the repair of an earlier one.
@@ -195,10 +205,24 @@ class NoStall(PatientMonitor):
         self._moving: Recent[Pair, _Moving] = Recent()
 
     def on_admitted(self, event: trace.Admitted) -> None:
+        if event.pair[1]:
+            # The retry may take over what prefill has computed.
+            for pair, moving in list(self._moving.items()):
+                if pair[0] == event.pair[0] and moving.awaits_takeover:
+                    del self._moving[pair]
         self._moving.remember(event.pair, _Moving(event))
 
     def on_resulted(self, event: trace.Resulted) -> None:
-        self._moving.pop(event.pair, None)
+        moving = self._moving.get(event.pair)
+        if moving is not None and not (moving.lost and moving.awaits_takeover):
+            del self._moving[event.pair]
+
+    def on_sent(self, event: trace.Sent) -> None:
+        """Note a keep-alive for a request that prefill has not read, which causes no step."""
+        if event.message == KEEP_ALIVE:
+            moving = self._moving.get(self.request_of(event.node, event.incarnation))
+            if moving is not None and event.to in moving.prefill and event.to not in moving.states:
+                moving.informed.add(event.to)
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -224,6 +248,11 @@ class NoStall(PatientMonitor):
         elif poll not in LIVE_POLLS and poll != "Success":
             self._moving.pop(pair, None)
         elif (moving := self._moving.get(pair)) is not None:
+            if moving.lost and event.node not in moving.states:
+                if event.t > moving.lost_t + self.bounds.queue_s:
+                    self._exempt("rank_stopped", pair)
+                    return
+                moving.lost_t = event.t
             moving.states[event.node] = poll
             if len(moving.states) >= moving.rank_count:  # until then nothing is due
                 self._tally.count(pair)
@@ -272,11 +301,18 @@ class NoStall(PatientMonitor):
     def on_lost(self, event: trace.Lost) -> None:
         if event.message in LOSS_DETECTORS:
             self.hindrance_changed(event.t, Cut((event.sender,), event.node))
+        elif event.message == KEEP_ALIVE:
+            pair = self.request_of(event.sender, event.incarnation)
+            moving = self._moving.get(pair)
+            if moving is not None and event.node not in moving.states:
+                moving.informed.discard(event.node)
 
     def hindrance_changed(self, t: float, cut: Cut) -> None:
         for pair, moving in self._moving.items():
             if cut.hits(moving.needs):
                 moving.due = self.allow(t, pair)
+            if moving.lost and cut.hits([*moving.states.keys() - moving.lost]):
+                moving.lost_t = t
 
     def lapse(self, deadline: float, pair: Pair) -> None:
         moving = self._moving.get(pair)
@@ -308,7 +344,8 @@ class NoStall(PatientMonitor):
             return
         if self.is_hindered(waiting):
             moving.lost_t = t
-        bound_s = self.bounds.recover_s + DEATH_HEARTBEATS * self.bounds.heartbeat_s
+        bound_s = self.bounds.queue_s if moving.awaits_takeover else self.bounds.recover_s
+        bound_s += DEATH_HEARTBEATS * self.bounds.heartbeat_s
         if t < moving.lost_t + bound_s:
             self._tally.relax("peer_stopped", pair)
             moving.due = self.allow(t, pair)

@@ -34,13 +34,14 @@ class QuickRetries:
 
     def closed(self, peer: PeerInstance) -> bool:
         """Start to retry a peer that has closed its connection. Returns whether retries start."""
+        self.rank.peers.disconnected(peer)
         if peer in self._retried:
             return False
         return self._retry_later(peer, is_first=True)
 
     def _delay_s(self, peer: PeerInstance) -> float:
         """Return how soon to retry; 0 if there is nothing left to find out."""
-        is_undecided = not peer.is_replaced and peer.state.state != "Lost" and not self.rank.stopped
+        is_undecided = not peer.is_gone and not self.rank.stopped
         return self.rank.host.profile.number("heartbeat_retry_s") if is_undecided else 0.0
 
     def _retry_later(self, peer: PeerInstance, is_first: bool) -> bool:

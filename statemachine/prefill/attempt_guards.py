@@ -176,8 +176,7 @@ class AttemptGuards:
             return False
         for destination in self.attempts.decodes.of(self.room.incarnation):
             peer = self.rank.peers.find(destination.node, destination.epoch)
-            is_gone = peer is None or peer.is_replaced or peer.state.state == "Lost"
-            if destination.pages and is_gone:
+            if destination.pages and (peer is None or peer.is_gone):
                 return False
         return True
 

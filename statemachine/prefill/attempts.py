@@ -17,11 +17,12 @@ from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.prefill import room_uses
 from kvpoll.statemachine.prefill.attempt_guards import NO_MESSAGE, NO_ROOM, UNUSED, AttemptGuards
 from kvpoll.statemachine.prefill.backlog import Backlog
-from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
+from kvpoll.statemachine.prefill.conflict_relay import CONFLICT_CHECK_S, ConflictRelay
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.failover import Failovers, is_drain_rejection
 from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.prefill.room_uses import REFUSED, Use
+from kvpoll.statemachine.prefill.unread import Unread
 from kvpoll.statemachine.ranks.attempt_numbers import FORGOTTEN_MAX
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.messages import Abort, Inquiry, KeepAlive, Metadata
@@ -69,10 +70,11 @@ class Attempts:
         self.deleted: dict[int, tuple[Use, ...]] = {}
         self.rejected: dict[int, tuple[int, ...]] = {}
         self.failovers = Failovers(rank)
+        self.unread = Unread(rank)
         self.admits_first = False
         self.conflicts: ConflictRelay | None = None
         if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
-            self.conflicts = ConflictRelay(rank, backlog, decodes)
+            self.conflicts = ConflictRelay(rank, backlog, self.unread, decodes)
 
     def takes_announced(self, number: int) -> bool:
         """Return whether an unnumbered request would get the attempt that decode announced."""
@@ -306,12 +308,14 @@ class Attempts:
             may_be_earlier = not guards.room_is_busy or self._state(guards.number).follows_orphan
             self.failovers.hold(message, may_be_earlier)
             self.step("RejectionHeld", guards.number)
-        elif (
-            action == "CheckConflict"
-            and self.conflicts is not None
-            and isinstance(message, KeepAlive)
-        ):
-            self.conflicts.ask_about(message)
+        elif action == "CheckConflict" and isinstance(message, KeepAlive):
+            self._await_request(message)
+
+    def _await_request(self, message: KeepAlive) -> None:
+        if not message.has_published:
+            self.unread.add(message)
+            if self.conflicts is not None:
+                self.rank.timers.repeat(CONFLICT_CHECK_S, self.conflicts.check)
 
     def _refuse(self, guards: AttemptGuards, cause: str) -> None:
         self.rank.host.mark(self.rank.node, "use_refused")

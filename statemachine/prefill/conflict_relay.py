@@ -12,10 +12,10 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final
 
-from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
 from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.unread import Unread
 from kvpoll.statemachine.ranks.messages import KeepAlive
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -39,24 +39,12 @@ def conflict_key(room: int) -> int:
 class ConflictRelay:
     """Asks, for one prefill rank, whether other DP ranks have rejected its announced rooms."""
 
-    def __init__(self, rank: Rank, backlog: Backlog, decodes: DecodeRanks) -> None:
+    def __init__(self, rank: Rank, backlog: Backlog, unread: Unread, decodes: DecodeRanks) -> None:
         self.rank = rank
         self._backlog = backlog
         self._decodes = decodes
-        # The keep-alives of unknown requests and their expiry, by room and decode rank.
-        self._waiting: dict[tuple[int, str], tuple[KeepAlive, float]] = {}
+        self._unread = unread
         self._is_asking = False
-
-    def ask_about(self, message: KeepAlive) -> None:
-        """Include an unknown request in the checks, until its next keep-alive is due.
-
-        A decode rank that waits for memory sends no metadata, so the room is not announced.
-        """
-        timers = self.rank.timers
-        if not message.has_published:
-            kept = message, timers.clock_s() + self.rank.renewal_s
-            put_newest(self._waiting, (message.addressed.room, message.node), kept, CHECKED_ROOMS)
-            timers.repeat(CONFLICT_CHECK_S, self.check)
 
     def check(self) -> bool:
         """Ask the server about rooms that stay announced. Returns whether any room is left."""
@@ -76,12 +64,9 @@ class ConflictRelay:
             for room in rooms
             if room is not None and self._is_awaited(room.incarnation)
         ]
-        self._waiting = {
-            key: (message, until_s)
-            for key, (message, until_s) in self._waiting.items()
-            if until_s > before_s and self._is_unopened(message)
-        }
-        waiting = [message for message, _ in self._waiting.values()]
+        # A request is included until its next keep-alive is due.
+        recent = self._unread.since(before_s - rank.renewal_s)
+        waiting = list(filter(self._is_unopened, recent))[-CHECKED_ROOMS:]
         keys = dict.fromkeys(map(_entry_of, [*asked, *(message.addressed for message in waiting)]))
         if keys and not self._is_asking and not rank.stopped:
             self._is_asking = True
@@ -90,7 +75,7 @@ class ConflictRelay:
             asker = (config.engine, config.dp, rank.epoch)
             detail = (tuple(keys), asker)
             rank.host.request(rank.node, config.engine, "POST /query_dp_ranks", detail, 1, answered)
-        return bool(announced_s or self._waiting)
+        return bool(announced_s or waiting)
 
     def _is_unopened(self, message: KeepAlive) -> bool:
         room = self.rank.rooms.get(message.addressed.room)

@@ -68,15 +68,21 @@ class DecodeRanks:
         """Return whether a decode rank knows that this rank has the request."""
         return self.rank.key(own) in self.waiters or self.rank.key(own) in self.destinations
 
-    def waits_only_for(self, own: Incarnation, node: str, epoch: int | None) -> bool:
-        """Return whether a room lacks the pages of this waiter, and has no other replica."""
-        theirs = self.waiters.get(self.rank.key(own), {}).get(node)
-        if theirs is None or epoch not in (None, theirs.epoch):
-            return False
-        if any(destination.node == node for destination in self.of(own)):
-            return False
-        replicas = {(replica_of(name), its_epoch) for name, its_epoch in self.instances(own)}
-        return len(replicas) == 1
+    def is_waiting(self, own: Incarnation, node: str, theirs: Incarnation) -> bool:
+        """Return whether this decode rank waits for memory for a room, and has not published."""
+        is_waiter = self.waiters.get(self.rank.key(own), {}).get(node) == theirs
+        return is_waiter and all(destination.node != node for destination in self.of(own))
+
+    def has_one_replica(self, own: Incarnation) -> bool:
+        """Return whether all messages about a room have come from one decode replica."""
+        return len({(replica_of(name), epoch) for name, epoch in self.instances(own)}) == 1
+
+    def drop_replica(self, own: Incarnation, node: str, theirs: Incarnation) -> None:
+        """Forget that this decode rank and its siblings wait for a room."""
+        waiters = self.waiters[self.rank.key(own)]
+        for name, waiter in list(waiters.items()):
+            if (replica_of(name), waiter.epoch) == (replica_of(node), theirs.epoch):
+                del waiters[name]
 
     def shed(self, own: Incarnation) -> None:
         """Drop an ended room's long page lists. One page stays, to tell each from a dummy's."""

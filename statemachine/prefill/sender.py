@@ -2,7 +2,8 @@
 
 Its parts have one job each: ``identity`` and ``attempts`` (which request a message is about),
 ``inbox`` (what it does to that request), ``decode_ranks`` (the answers), ``chunks`` and
-``aux_rows`` (writes), ``receipts`` (what they wrote), ``registration``, ``endings`` and ``drain``.
+``aux_rows`` (writes), ``receipts`` (what they wrote), ``waiters`` (the queue of a lost decode),
+``registration``, ``endings`` and ``drain``.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from kvpoll.statemachine.prefill.endings import PrefillEndings
 from kvpoll.statemachine.prefill.identity import Identity
 from kvpoll.statemachine.prefill.inbox import Inbox
 from kvpoll.statemachine.prefill.registration import Placement, Registrar
+from kvpoll.statemachine.prefill.waiters import LostWaiters
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, unique_index
 from kvpoll.statemachine.ranks.messages import (
@@ -64,6 +66,7 @@ class Sender(Rank):
         self.attempts = Attempts(self, self.decodes, backlog, self.registrar)
         self.identity = Identity(self.attempts)
         self.inbox = Inbox(self.attempts, self.endings)
+        self.lost_waiters = LostWaiters(self.attempts)
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
         self.departure: Drain | None = None
@@ -82,7 +85,7 @@ class Sender(Rank):
             "endings": len(self.endings.states),
             "destinations": len(self.decodes.destinations.keys() | self.decodes.receipts.written),
             "askers": len(self.decodes.askers),
-            "waiters": len(self.decodes.waiters),
+            "waiters": len(self.decodes.waiters) + len(self.attempts.unread.rooms),
             "early": self.inbox.backlog.early_count + len(self.attempts.failovers.waiting),
             "announced": len(self.inbox.backlog.announced),
             "untold": len(self.registrar.unsent) + len(self.registrar.accepted),
@@ -176,6 +179,8 @@ class Sender(Rank):
             return
 
         self.attempts.opened(own, is_rejected=entry.rejected is not None)
+        if self.attempts.unread.rooms and entry.rejected is None:
+            self.lost_waiters.opened(own)
         if destinations and entry.rejected is None and self.poll(entry) in LIVE:
             for destination in destinations:
                 self.inbox.check(own, destination)
@@ -395,32 +400,13 @@ class Sender(Rank):
 
     def suspect(self, name: str, epoch: int | None = None) -> None:
         super().suspect(name, epoch)
-        self._lose_waiter("PeerSuspected", name, epoch)
+        self.lost_waiters.lose("PeerSuspected", name, epoch)
 
     def declare_dead(self, name: str, epoch: int) -> None:
         """Fail the requests that write to this decode instance, or wait for its pages."""
         self.for_rooms(name, epoch, self._lose_decode)
-        self._lose_waiter("PeerDied", name, epoch)
+        self.lost_waiters.lose("PeerDied", name, epoch)
         self.chunks.settle_if_ended(name, epoch)
-
-    def _lose_waiter(self, fact: str, name: str, epoch: int | None) -> None:
-        """Fail the requests for which a decode rank was waiting for memory.
-
-        SGLang's router answers its client only after prefill. A router that calls prefill first
-        has that answer already, and may still give the computed KV to another replica.
-        """
-        if self.attempts.admits_first:
-            return
-
-        def lose(number: int) -> None:
-            room = self.rooms.get(number)
-            if room is None or room.local.poll != "Bootstrapping":
-                return
-            if self.decodes.waits_only_for(room.incarnation, name, epoch):
-                self.deliver(fact, room.incarnation)
-
-        numbers = {key[0] for key, waiters in self.decodes.waiters.items() if name in waiters}
-        self.timers.spread(lose, sorted(numbers))
 
     def _lose_decode(self, room: Room) -> None:
         # A decode rank that wants no pages may simply have finished and left.

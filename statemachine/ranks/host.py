@@ -129,6 +129,7 @@ class PeerInstance:
     layers, features: those that it has registered, if any. Only the host reads the features.
     state: of the failure detector.
     is_replaced: it will serve nothing any more, though it may only be paused.
+    is_disconnected: its connection has closed, and it has not been heard since.
     has_ended: it is proven to write no more.
     answers_again: a process with its epoch has answered after its end.
     last_notice: the "Leaving" or "Goodbye" that this rank has sent it.
@@ -144,10 +145,16 @@ class PeerInstance:
         self.features = listing.features
         self.state = Peer("Alive", listing.epoch)
         self.is_replaced = False
+        self.is_disconnected = False
         self.has_ended = False
         self.answers_again = False
         self.last_notice = ""
         self.problem = listing.problem
+
+    @property
+    def is_gone(self) -> bool:
+        """Return whether it is lost or replaced, so that its requests have failed."""
+        return self.is_replaced or self.state.state == "Lost"
 
 
 class Writer(Protocol):

@@ -18,6 +18,7 @@ from typing import ClassVar, Final, Protocol
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import is_of
+from kvpoll.statemachine.decisions import routes_by_address
 from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance
 
 FORMER_MAX: Final = 4096
@@ -125,7 +126,7 @@ class PeerTable:
         """
         instances = self.watched.get(name, {})
         peer = instances.get(epoch)
-        if peer is not None and not peer.is_replaced and peer.state.state != "Lost":
+        if peer is not None and not peer.is_gone:
             return [epoch]
         others = [
             other for other in instances.values() if other is not peer and not other.is_replaced
@@ -192,7 +193,7 @@ class PeerTable:
         if peer.has_ended:
             # An answer would show that a new process reuses the epoch.
             self.rank.host.probe_peer(self.rank.node, peer)
-        return "stale" if peer.is_replaced or peer.state.state == "Lost" else "usable"
+        return "stale" if peer.is_gone or peer.is_disconnected else "usable"
 
     def heard(
         self, name: str, epoch: int, address: str | None = None, is_fresh: bool = False
@@ -215,12 +216,22 @@ class PeerTable:
             peer = self.meet(name, listing)
         peer.address = address or peer.address
         peer.problem = None
+        peer.is_disconnected = False
         if peer.has_ended:
             peer.answers_again = peer.answers_again or is_fresh
         elif peer.state.misses and not peer.is_replaced:
             self._step(peer, "ProbeAnswered", epoch)
             self.restored(name)
         return peer
+
+    def disconnected(self, peer: PeerInstance) -> None:
+        """Record that a peer's connection has closed, and give it no request until it is heard.
+
+        Its successor may register before a heartbeat is missed, and must get the next one (L8).
+        """
+        if not peer.is_gone and not routes_by_address(self.rank.host.profile):
+            peer.is_disconnected = True
+            self.rank.rerouted(peer.name)
 
     def missed(self, peer: PeerInstance, is_refused: bool) -> None:
         """Record that a heartbeat was not answered.

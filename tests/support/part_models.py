@@ -308,7 +308,8 @@ def _retries_in(sequence):
     peer = PeerInstance("P0", Listing(0))
     misses = []
     refusing = {}
-    rank = SimpleNamespace(host=clock, stopped=False)
+    peers = SimpleNamespace(disconnected=lambda peer: None)
+    rank = SimpleNamespace(host=clock, stopped=False, peers=peers)
     retries = QuickRetries(rank, refusing.get, misses.append)
     if [retries.closed(peer), retries.closed(peer)] != [True, False]:
         yield "the retries do not start once"

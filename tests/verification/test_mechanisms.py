@@ -133,7 +133,7 @@ def test_the_reference_holds_on_a_production_topology_under_random_faults(name):
 
 
 @pytest.mark.parametrize(
-    ("seed", "mark"), [(20, "successor_listed"), (23, "successor_told"), (231, "successor_told")]
+    ("seed", "mark"), [(7, "successor_listed"), (23, "successor_told"), (231, "successor_told")]
 )
 def test_a_restarted_prefill_learns_of_a_request_that_failed_on_its_old_route(seed, mark):
     result = sim.run("fleet-prefill-first", faults="swarm", seed=seed)

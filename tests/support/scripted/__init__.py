@@ -15,6 +15,12 @@ Read the files in this order:
 The other files list cases. A *family* is a function that yields related ones.
 """
 
-from support.scripted import corners, schedules, variations
+from support.scripted import corners, queues, schedules, variations
 
-FAMILIES = (*variations.ORIGINALS, *corners.FAMILIES, *schedules.FAMILIES, *variations.FAMILIES)
+FAMILIES = (
+    *variations.ORIGINALS,
+    *corners.FAMILIES,
+    *queues.FAMILIES,
+    *schedules.FAMILIES,
+    *variations.FAMILIES,
+)

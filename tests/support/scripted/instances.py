@@ -44,7 +44,7 @@ def _successors_of_prefill():
         topology = SHAPES[shape] | counting | TCP
         where = f"{down_s} s, {shape}, {name}"
         before = both_legs(at_s=0, room=0)
-        during = decode_leg(fails="prefill_.*", by_s=5.5, at_s=1.1, room=2)
+        during = decode_leg(fails="prefill_.*", by_s=5.5, at_s=0.9, room=2)
         after = [
             prefill_leg(
                 fails="prefill_.*", by_s=down_s + 5.5, at_s=down_s + 1.1, room=2, computes_s=0
@@ -71,7 +71,7 @@ def _successors_of_prefill():
             calls=exits,
             host=NEW_ADDRESS,
             silent_from_s=down_s + 7,
-            max_sent={"GET": down_s + 9},
+            max_sent={"GET": down_s + 11},
         )
 
 

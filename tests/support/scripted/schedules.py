@@ -381,7 +381,7 @@ def moved_prefills():
     for transport, down_s in product(("tcp", "shm"), (0.1, 9)):
         legs = [
             *both_legs(at_s=0, room=0),
-            decode_leg(fails="prefill_.*", by_s=5.5, at_s=1.05, room=2, free_by_s=down_s + 6),
+            decode_leg(fails="prefill_.*", by_s=5.5, at_s=0.95, room=2, free_by_s=down_s + 6),
             prefill_leg(
                 fails="prefill_.*", by_s=down_s + 6, at_s=down_s + 1.1, room=2, computes_s=0
             ),

@@ -28,7 +28,9 @@ IN_VIRTUAL_TIME = (
     "verification/test_fence.py",
     "verification/test_fleet.py",
     "verification/test_long_faults.py",
+    "verification/test_quick_restart.py",
     "verification/test_stalls.py",
+    "verification/test_tombstone_outlasts_wait.py",
     "verification/test_waiting_decode.py",
 )
 IN_REAL_TIME = (
@@ -53,6 +55,7 @@ LEFT_OUT = {
     "unit/proof/test_*.py": "tests the proof, which has mutants of its own",
     "unit/repository/test_*.py": "reads source text and documents",
     "unit/runtime/test_old_c_library.py": "tests imports",
+    "unit/runtime/transports/test_transport_tcp.py": "takes only a constant from it",
     "unit/sim/campaigns/test_shrink.py": "compares minimized scenarios",
     "unit/sim/inputs/test_order.py": "tests the text of orders",
     "unit/tools/test_*.py": "tests the tools",

@@ -110,7 +110,7 @@ AMBIGUOUS_SUCCESS = f"{SUCCESS} {AMBIGUOUS}"
         ("reject take admit", False, SUCCESS),
         ("reject take admit", True, SUCCESS),
         ("take admit reject", False, SUCCESS),
-        ("take admit reject", True, AMBIGUOUS_SUCCESS),
+        ("take admit reject", True, SUCCESS),
         ("take reject admit", False, SUCCESS),
         ("take reject admit", True, AMBIGUOUS_SUCCESS),
     ],

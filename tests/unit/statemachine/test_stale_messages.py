@@ -36,7 +36,7 @@ NOT_OF_A_REQUEST = {
     # Any message shows that its sender is alive.
     "peers",
     # Prefill's records of the other uses of a room, and their messages that wait.
-    "uses", "early", "early_count", "failovers",
+    "uses", "early", "early_count", "failovers", "unread", "_unread",
 }  # fmt: skip
 
 

@@ -1,6 +1,7 @@
 """Inputs that only real hosts produce: addresses, a former process's messages, odd transports."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from support.peer_stage import Observer
@@ -69,7 +70,9 @@ def test_only_the_first_quick_retry_is_repeated_without_a_refusal(refusals, miss
         profile=SimpleNamespace(number=lambda name: 0.2), after=lambda *call: due.append(call)
     )
     retries = QuickRetries(
-        SimpleNamespace(host=host, stopped=False), lambda peer: next(answers), missed.append
+        SimpleNamespace(host=host, stopped=False, peers=Mock()),
+        lambda peer: next(answers),
+        missed.append,
     )
     peer = PeerInstance("P0", Listing(1))
     assert retries.closed(peer) is True
