@@ -33,7 +33,6 @@ from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.hosting.peer_watch import PeerWatch
 from kvpoll.runtime.hosting.probes import Probes
 from kvpoll.runtime.hosting.release_gate import ReleaseGate
-from kvpoll.runtime.hosting.silences import SILENT
 from kvpoll.runtime.hosting.tombstones import UntrackingTimers, records_of
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.runtime.pools.plan import is_finely_sliced
@@ -43,7 +42,6 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream, engine_of
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decode.reads import REVOKED
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.host import (
@@ -489,7 +487,7 @@ class Host:
                 )
             )
         if kind is wire.Status:
-            self._note_outcome(name, message)
+            self.writes.note_outcome(name, message)
             if message.cause:
                 message = self.releases.named_in(envelope, message)
         self._sender = name
@@ -502,19 +500,6 @@ class Host:
         """Count the current message as dropped, because the rank has reached one of its limits."""
         self.plane.drop(reason, detail)
         self.refusals.failed(engine_of(self._sender), has_lasted=True)
-
-    def _note_outcome(self, name: str, status: wire.Status) -> None:
-        """Learn from prefill's status whether the data path works.
-
-        Decode cannot see a write that fails to reach it.
-        """
-        if status.outcome == "Success":
-            self.writes.outages.worked(engine_of(name))
-            return
-        cause = status.cause or ""
-        # A write that this rank has rejected says nothing against the path.
-        if cause.startswith("transfer_error") and REVOKED not in cause:
-            self.writes.outages.failed(engine_of(name), has_lasted=SILENT in cause)
 
     def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
         """Handle a message or a deadline of a room.

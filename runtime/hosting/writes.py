@@ -13,6 +13,7 @@ import logging
 from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple, Protocol
 
+from kvpoll.runtime.control.messages import Status
 from kvpoll.runtime.hosting import silences
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.outages import Outages
@@ -176,6 +177,19 @@ class Writes:
         # Each named group may be one that this rank lacks.
         named_groups = [group for group in theirs if group.name] if theirs else ()
         return self.pool.layout.page_count * (1 + len(named_groups))
+
+    def note_outcome(self, name: str, status: Status) -> None:
+        """Learn from prefill's status whether the data path works.
+
+        Decode cannot see a write that fails to reach it.
+        """
+        if status.outcome == "Success":
+            self.outages.worked(engine_of(name))
+            return
+        cause = status.cause or ""
+        # A write that this rank has rejected says nothing against the path.
+        if cause.startswith("transfer_error") and REVOKED not in cause:
+            self.outages.failed(engine_of(name), has_lasted=silences.SILENT in cause)
 
     def fit_problem(self, layout: bytes, transport: str) -> str | None:
         """Return why this rank could write to no decode with this layout and transport, or None."""

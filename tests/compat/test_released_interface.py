@@ -41,6 +41,16 @@ WITHOUT_EFFECT = [
     "Settings: parameter allowed_prefills is no longer at position 27",
 ]
 
+OF_THE_RANKS_CLIENT = [
+    f"{side}Endpoint/members/{name} is gone"
+    for side in ("", "Prefill", "Decode")
+    for name in (
+        "clear_row", "committed", "compares_prompt", "finish", "has_own_prompt", "health_changed",
+        "is_running", "pages_freed", "pages_taken", "release_of", "setup_finished",
+    )
+]  # fmt: skip
+"""Only an endpoint's own rank called these, and the manual did not show them."""
+
 INTENDED: dict[str, list[str]] = {
     "python_api": [
         "/kvpoll.proof.PropertyResult/members/is_warning is gone",
@@ -48,6 +58,7 @@ INTENDED: dict[str, list[str]] = {
         "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
         "/kvpoll.sim.run: parameter seed no longer defaults to 0",  # None runs seed 0 too.
         *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE + WITHOUT_EFFECT),
+        *(f"/kvpoll.runtime.{change}" for change in OF_THE_RANKS_CLIENT),
         *(f"/{name} is gone" for name in PINNED["python_api"] if name.startswith(OLD_PATHS)),
     ],
     "json_keys": [

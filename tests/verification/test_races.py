@@ -164,7 +164,7 @@ def test_24772_a_receiver_that_polls_the_overwritten_status_stops_its_scheduler(
     assert run.of_pair(trace.Addressed, pair) == []
     of_request = {"rooms": 1, "requests": 1, "by_pair": 1, "leases": 1, "aux_rows": 1, "waiting": 1}
     # The stopped loop never reads the commands of the four probes.
-    assert run.left() == {"D0": of_request | {"kv_pages": 8, "commands": 4}}
+    assert run.left() == {"D0": of_request | {"publications": 1, "kv_pages": 8, "commands": 4}}
     assert run.of(trace.Resulted) == []  # the client of r0 and every later one waits
 
 

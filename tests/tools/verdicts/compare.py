@@ -45,6 +45,7 @@ CONTRADICTED_BY = {
     "retries": ["L4"],
     "registers": ["L4", "L8"],
     "paced": [],  # R3 also counts lookups, and does not say which call was too frequent.
+    "no-storm": [],  # Nor does it say whether the tables have sent the messages.
     "unregisters": LEAKS,
     "right-rank": ["S6"],
     "finds-rank": ["L4", "L8"],

@@ -75,7 +75,6 @@ COMPUTED_LOOKUPS = {
         "weights._in_worker": None,
     },
     "sglang": {
-        "__init__.__getattr__": None,
         "caches._attention": None,
         "caches._state_addresses": "STATE_GETTERS",
         "endings.leg_of": "FIELDS",

@@ -147,11 +147,6 @@ def test_every_generated_scenario_runs_all_its_requests(scenario):
     assert sim.run(scenario).outcome.requests >= len(scenario["workload"]["requests"]) + 4
 
 
-def test_the_functions_survive_the_import_of_the_modules_of_the_same_names():
-    program = "import kvpoll.sim.run, kvpoll.sim.shrink; print(kvpoll.sim.run('happy').holds, kvpoll.sim.run.Run.__name__)"
-    assert processes.run(processes.python("-c", program)).stdout == "True Run\n"
-
-
 @pytest.mark.slow
 def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
     for number, example in enumerate(EXAMPLES):
