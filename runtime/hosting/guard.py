@@ -118,7 +118,7 @@ class Guard:
 
         mapper = reads.mapped_by(features)
         can_offer = self._reader is not None
-        reason_to_read = self._reason_to_read(reads, is_sliced)
+        reason_to_read = self._reason_to_read(reads, is_sliced) or reads.writer_hazard(features)
         path = Path(
             may_be_mapped=mapper is not None,
             can_offer=can_offer,

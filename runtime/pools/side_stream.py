@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from kvpoll.runtime.system.streams import own_stream
+
 
 class SideStream:
     """A CUDA stream on the GPU of ``tensor``. For anything that is not on a GPU, it does nothing.
@@ -20,7 +22,7 @@ class SideStream:
             import torch
 
             self._cuda: Any = torch.cuda
-            self._stream = self._cuda.Stream(tensor.device)
+            self._stream = own_stream(torch, tensor.device.index)
 
     @contextmanager
     def until_done(self) -> Iterator[None]:

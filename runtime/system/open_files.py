@@ -5,19 +5,29 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import socket
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 _WITH_GIL: Final = ctypes.PyDLL(None)
-_LISTEN: Final = "0A"
-_ESTABLISHED: Final = "01"
-_SILENT_MS: Final = struct.Struct("52xI")
-"""``tcpi_last_data_recv`` in Linux's ``tcp_info``."""
+_LISTEN: Final = 10
+_ESTABLISHED: Final = 1
+_TCP_INFO: Final = struct.Struct("B23xI24xI88xI")
+"""The places of ``_TcpInfo``'s fields in Linux's ``tcp_info``."""
 _ACCEPT_LIMIT: Final = struct.pack("ll", 0, 20_000)
 """20 ms, as a timeval. A thread that accepts looks this often whether it should end."""
+
+
+class _TcpInfo(NamedTuple):
+    """``tcpi_state``, ``tcpi_unacked``, ``tcpi_last_data_recv`` and ``tcpi_notsent_bytes``."""
+
+    state: int
+    unacknowledged: int
+    silent_ms: int
+    unsent_bytes: int
 
 
 def open_files() -> set[tuple[int, str]]:
@@ -39,65 +49,60 @@ def can_open_file() -> bool:
     return file >= 0
 
 
+def descriptors() -> list[int]:
+    """Return the numbers of all open files."""
+    return [int(name) for name in os.listdir("/proc/self/fd")]  # noqa: PTH208
+
+
 def listeners() -> dict[int, int]:
     """The TCP ports on which this process listens, and the descriptor of each."""
-    return {port: number for number, port, _ in _tcp_sockets(_LISTEN)}
+    found = {}
+    for number, _ in _tcp_sockets(descriptors(), _LISTEN):
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as listener:
+            found[listener.getsockname()[1]] = number
+    return found
 
 
-def hang_up(peers: Collection[tuple[str, int]], silent_s: float) -> None:
-    """Shut down this process's connections to these IP addresses and ports, if they have received
-    nothing for so long.
-
-    A library thread that waits on one sees its end, and closes the descriptor as usual.
-    """
-    ports = {port for _, port in peers}
-    for number in [number for number, _, port in _tcp_sockets(_ESTABLISHED) if port in ports]:
-        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as connection:
-            (silent_ms,) = _SILENT_MS.unpack(
-                connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, _SILENT_MS.size)
-            )
-            if connection.getpeername()[:2] in peers and silent_ms >= 1000 * silent_s:
-                connection.shutdown(socket.SHUT_RDWR)
+def polled_by(pollers: Iterable[int]) -> set[int]:
+    """Return the descriptors that these epoll descriptors watch."""
+    texts = [Path(f"/proc/self/fdinfo/{number}").read_text(encoding="ascii") for number in pollers]
+    return {int(number) for text in texts for number in re.findall(r"tfd: +(\d+)", text)}
 
 
-def peers_with_unsent_bytes() -> set[tuple[str, int]]:
-    """The IP addresses and ports that have not acknowledged all that this host has sent them."""
+def peers_with_unsent_bytes(among: Iterable[int]) -> set[tuple[str, int]]:
+    """Return the IP addresses and ports that have not acknowledged all that these sockets sent."""
     peers = set()
-    for row in _tcp_rows(_ESTABLISHED):
-        unsent, _, _ = row[4].partition(":")
-        if int(unsent, 16):
-            host, _, port = row[2].partition(":")
-            peers.add((_ip_address(host), int(port, 16)))
+    for number, info in _tcp_sockets(among, _ESTABLISHED):
+        if info.unacknowledged or info.unsent_bytes:
+            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as connection:
+                peers.add(connection.getpeername()[:2])
     return peers
 
 
-def _ip_address(text: str) -> str:
-    """Convert an address of Linux's tables, which print it as numbers of 32 bits."""
-    words = struct.iter_unpack(">I", bytes.fromhex(text))
-    packed = b"".join(struct.pack("=I", word) for (word,) in words)
-    return socket.inet_ntop(socket.AF_INET if len(packed) == 4 else socket.AF_INET6, packed)
+def hang_up(peers: Collection[tuple[str, int]], silent_s: float, among: Iterable[int]) -> None:
+    """Shut down those of these sockets that lead to one of ``peers``, and have been silent so long.
 
-
-def _tcp_sockets(state: str) -> Iterator[tuple[int, int, int]]:
-    """The descriptor, the local port and the peer's port of this process's TCP sockets in one
-    state.
+    A library thread that waits on one sees its end, and closes the descriptor as usual.
     """
-    own = {name: number for number, name in open_files()}
-    for row in _tcp_rows(state):
-        if (number := own.get(f"socket:[{row[9]}]")) is not None:
-            yield (
-                number,
-                int(row[1].rpartition(":")[2], 16),
-                int(row[2].rpartition(":")[2], 16),
-            )
+    for number, info in _tcp_sockets(among, _ESTABLISHED):
+        if info.silent_ms >= 1000 * silent_s:
+            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as connection:
+                if connection.getpeername()[:2] in peers:
+                    connection.shutdown(socket.SHUT_RDWR)
 
 
-def _tcp_rows(state: str) -> Iterator[list[str]]:
-    """The columns of each TCP socket of this network namespace in one state."""
-    for table in ("tcp", "tcp6"):
-        with contextlib.suppress(OSError):
-            lines = Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()
-            yield from (row for row in map(str.split, lines[1:]) if row[3] == state)
+def _tcp_sockets(numbers: Iterable[int], state: int) -> Iterator[tuple[int, _TcpInfo]]:
+    """Yield those of these descriptors that are TCP sockets in this state.
+
+    Linux's table in /proc/net lists the sockets of the whole host, which can take seconds to read.
+    """
+    buffer = ctypes.create_string_buffer(_TCP_INFO.size)
+    for number in numbers:
+        size = ctypes.byref(ctypes.c_uint(_TCP_INFO.size))
+        if _WITH_GIL.getsockopt(number, socket.SOL_TCP, socket.TCP_INFO, buffer, size) == 0:
+            info = _TcpInfo(*_TCP_INFO.unpack(buffer.raw))
+            if info.state == state:
+                yield number, info
 
 
 @contextlib.contextmanager

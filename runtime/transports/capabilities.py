@@ -105,6 +105,9 @@ class ReadPath(Protocol):
     def mapped_by(self, features: Sequence[str]) -> str | None:
         """How a prefill rank with these features could map this memory; None if it cannot."""
 
+    def writer_hazard(self, features: Sequence[str]) -> str | None:
+        """Why the writes of a prefill rank with these features could crash decode, or None."""
+
     def invite_offers(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
         """The descriptor with which ``node`` offers its pages to a room."""
 

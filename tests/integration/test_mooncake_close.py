@@ -65,10 +65,11 @@ def test_only_an_idle_connection_to_a_listed_peer_is_ended() -> None:
         socket.create_connection(peer.getsockname()) as own,
     ):
         host, port = peer.getsockname()
-        hang_up({(host, port)}, silent_s=600)
-        hang_up({("127.0.0.2", port)}, silent_s=0)
+        hang_up({(host, port)}, silent_s=600, among=[own.fileno()])
+        hang_up({("127.0.0.2", port)}, silent_s=0, among=[own.fileno()])
+        hang_up({(host, port)}, silent_s=0, among=[peer.fileno()])
         with pytest.raises(BlockingIOError):
             own.recv(1, socket.MSG_DONTWAIT)
 
-        hang_up({(host, port)}, silent_s=0)
+        hang_up({(host, port)}, silent_s=0, among=[own.fileno()])
         assert own.recv(1, socket.MSG_DONTWAIT) == b""

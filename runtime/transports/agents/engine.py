@@ -13,8 +13,8 @@ fails the write at once, even while the library blocks the thread.
 
 from __future__ import annotations
 
-import contextlib
 import importlib
+import logging
 import re
 from collections.abc import Iterator
 from types import ModuleType
@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.transports.agents.agent import AgentDescriptor
 from kvpoll.runtime.transports.agents.libraries import library_of
-from kvpoll.runtime.transports.interface import Death, Wake
+from kvpoll.runtime.transports.interface import Death, Wake, one_line
 from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.writing.posting import PostedWrites
 from kvpoll.runtime.transports.writing.posting_transport import PostingTransport
@@ -45,6 +45,8 @@ REMEDIES: Final = {
     ),
 }
 """How to get the shared libraries that the wheels leave to the system."""
+
+_log = logging.getLogger("kvpoll.runtime")
 
 _SONAME = re.compile(r"\b(lib[\w.+-]+\.so[\w.]*): cannot open shared object")
 
@@ -141,10 +143,18 @@ class LibraryTransport(PostingTransport[LibraryPeer[Any, Any]]):
         return self.peer(self, body, self.writes)
 
     def _close(self) -> None:
-        has_shut_down = False
+        reason = "a transfer has not ended"
         if self._end_peers(linger_s=0, limit_s=CLOSING_S):
-            with contextlib.suppress(Exception):
+            try:
                 self._shut_down()
-                has_shut_down = True
-        if not has_shut_down:
-            _LEFT_BEHIND.append(self)
+            except Exception as error:  # The libraries' exceptions share no class.
+                reason = one_line(error)
+            else:
+                return
+        _LEFT_BEHIND.append(self)
+        _log.warning(
+            "%s: %s could not be shut down (%s), and keeps its memory until this process exits",
+            self.node,
+            self.name,
+            reason,
+        )

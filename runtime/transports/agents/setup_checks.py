@@ -111,13 +111,15 @@ def _wrong_gid() -> str:
     return found and f"{found} is an empty entry on every device"
 
 
+def has_peer_memory_module() -> bool:
+    """Return whether a kernel module lets NICs reach the memory of NVIDIA's GPUs."""
+    names = ("nvidia_peermem", "nv_peer_mem", "efa_nv_peermem")
+    return any((ROOT / "sys/module" / name).exists() for name in names)
+
+
 def _no_gpudirect() -> str:
-    has_module = any(
-        (ROOT / "sys/module" / name).exists() for name in ("nvidia_peermem", "nv_peer_mem")
-    )
-    return (
-        "nvidia_peermem is not loaded" if _has_gpu() and nics.present() and not has_module else ""
-    )
+    is_needed = _has_gpu() and nics.present()
+    return "nvidia_peermem is not loaded" if is_needed and not has_peer_memory_module() else ""
 
 
 def _unshareable_memory() -> str:

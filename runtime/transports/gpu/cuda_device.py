@@ -18,6 +18,7 @@ import numpy as np
 
 from kvpoll.runtime.system import graph_capture, threads
 from kvpoll.runtime.system.decoding import decodable
+from kvpoll.runtime.system.streams import own_stream
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, split
 from kvpoll.spec.source import BadInput
@@ -97,7 +98,7 @@ class CudaDevice:
         self.torch = torch_with_cuda(user)
         self.index: int = self.torch.cuda.current_device() if index is None else index
         self.device: Device = self.torch.device("cuda", self.index)
-        self.stream: Any = self.torch.cuda.Stream(self.device)
+        self.stream: Any = own_stream(self.torch, self.index)
 
     def _uuid(self, index: int) -> str:
         return str(self.torch.cuda.get_device_properties(index).uuid)

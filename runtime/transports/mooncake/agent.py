@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.decoding import decodable
-from kvpoll.runtime.system.open_files import diverted, hang_up, listeners
+from kvpoll.runtime.system.open_files import descriptors, diverted, hang_up, listeners
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
@@ -282,7 +282,7 @@ def _limited_handshakes(sessions: Iterable[str]) -> Iterator[None]:
     def watch() -> None:
         while not is_over.wait(HANDSHAKE_LIMIT_S / 5):
             with contextlib.suppress(OSError):
-                hang_up(peers, HANDSHAKE_LIMIT_S)
+                hang_up(peers, HANDSHAKE_LIMIT_S, among=descriptors())
 
     watcher = threads.Thread("kvpoll-mooncake-close", watch)
     with contextlib.suppress(RuntimeError):  # Without a thread, the block only takes longer.

@@ -15,6 +15,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, Literal
@@ -38,8 +39,14 @@ from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
 Kind = Literal["host", "cuda"]
 MEMORY: Final = {"host": "DRAM", "cuda": "VRAM"}
 
-PROGRESS_PAUSE_US: Final = 1000
-"""Longest sleep of the progress thread. NIXL's Python API sets 0, which keeps a core busy."""
+PROGRESS_PAUSE_US: Final = 20_000
+"""Longest sleep of UCX's progress thread, which an event ends at once.
+
+NIXL's Python API sets 0, which keeps a core busy.
+"""
+
+POLLING_PAUSE_US: Final = 1000
+"""The same for other backends, whose thread may sleep through an event."""
 
 STUCK_S: Final = 10.0
 """Duration of one call into NIXL after which the rank reports that it is not ready."""
@@ -142,9 +149,10 @@ class NixlAgent:
         with contextlib.suppress(AttributeError, TypeError):
             config = api.nixlBind.nixlAgentConfig()
             config.useProgThread = has_thread
-            config.pthrDelay = PROGRESS_PAUSE_US
+            config.pthrDelay = PROGRESS_PAUSE_US if backend == "UCX" else POLLING_PAUSE_US
             self._agent.agent = api.nixlBind.nixlAgent(name, config)
-        self._agent.create_backend(backend, parameters)
+        start_backend = partial(self._agent.create_backend, backend, parameters)
+        self._connections = stalled.Connections(start_backend)
         self._native = weakref.ref(self._agent.agent)
 
     @property
@@ -331,7 +339,7 @@ class NixlAgent:
     def disconnect(self, body: Descriptor) -> None:
         # Without a free descriptor this fails, and the remote agent must still be removed.
         with contextlib.suppress(OSError):
-            stalled.end_stalled_connections(body.metadata)
+            self._connections.end_stalled(body.metadata)
         with self._lock:
             self._remove_remote(body.agent)
 

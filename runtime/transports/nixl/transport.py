@@ -22,7 +22,8 @@ NIXL's limits, and how this transport handles them:
   the reader vanishes, or write to it after the fence. The reading agent has no such protocol
   (``protocols.py``), so that read fails before it is sent.
 - Over TCP, UCX also emulates a write to GPU memory, and aborts the owner if the writer vanishes. So
-  a decode without RDMA asks for offers, and what it cannot read arrives over kvpoll's tcp.
+  decode asks for offers unless both sides have a NIC that reaches their memory (``gpudirect.py``).
+  What it cannot read arrives over kvpoll's tcp.
 - Where a NIC cannot reach the GPU, the owner's UCX may take a write in host memory and queue the
   copy to the GPU (``put/rndv``). Its fence then crashes, so a writer does not use that protocol. An
   older writer may, so a fence after writes also waits for the GPU.
@@ -55,7 +56,7 @@ from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake, one_line
-from kvpoll.runtime.transports.nixl import ipc_cache, libfabric, net_devices, protocols
+from kvpoll.runtime.transports.nixl import gpudirect, ipc_cache, libfabric, net_devices, protocols
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
 from kvpoll.runtime.transports.nixl.agent_pool import AgentPool
 from kvpoll.runtime.transports.nixl.properties import PROPERTIES
@@ -90,6 +91,11 @@ OFF: Final = ("n", "no", "off", "0")
 
 NIC_READ_BYTES_MIN: Final = 65
 """UCX's shortest native read from a GPU over mlx5 (``cap.get.min_zcopy`` in its rc_iface.c)."""
+
+NO_DEVICE: Final = "UCX has no RDMA device"
+
+LACKS_RDMA: Final = "lacks_rdma"
+"""A feature in the registration of a prefill rank whose memory no NIC reaches."""
 
 A = TypeVar("A", bound=NixlAgent)
 
@@ -160,6 +166,7 @@ class NixlTransport(TwoPathTransport):
         self._progress_thread = progress_thread
         self._wanted_nics = nics
         self._ipc = ""  # The transport by which UCX may map GPU memory, if any.
+        self._no_rdma: str | None = None  # Why no NIC reaches the memory, if none does.
         self.stages_writes = backend == "UCX"
         self.reconnects = backend != "UCX"
         if backend != "UCX":
@@ -184,7 +191,8 @@ class NixlTransport(TwoPathTransport):
         self.needs_progress = not (wants_thread or self.is_written_to)
 
         # Each choice reads the parameters that the one before has set.
-        self._choose_nics(gpu=index_of(regions) or self._device or 0)
+        gpu = index_of(regions) or self._device or 0
+        self._choose_nics(gpu)
         if self._backend == "UCX":
             self._choose_transports(is_host_memory)
             self._ipc = self._find_ipc(regions)
@@ -194,7 +202,15 @@ class NixlTransport(TwoPathTransport):
         self.start_agent()
 
         # Only a running agent shows whether UCX has opened a NIC.
-        if self._nics and not is_host_memory and self._backend == "UCX":
+        if self._backend != "UCX":
+            return
+        if not self._nics:
+            self._no_rdma = NO_DEVICE
+        elif is_host_memory:
+            return
+        elif obstacle := gpudirect.obstacle(gpu, lambda name: self._setting(name).lower() in OFF):
+            self._no_rdma = f"UCX has no GPUDirect RDMA ({obstacle})"
+        else:
             self.read_bytes_min = NIC_READ_BYTES_MIN
             self.has_detour = bool(self._ipc)
 
@@ -340,7 +356,7 @@ class NixlTransport(TwoPathTransport):
         """Raise TransportError if UCX might emulate a read."""
         if not self.links:
             raise TransportError(
-                "UCX has neither RDMA nor CUDA IPC here, and would emulate the reads"
+                f"{self._no_rdma} and no CUDA IPC here, and would emulate the reads"
             )
         if self._setting("PROTO_ENABLE").lower() in OFF:
             raise TransportError("UCX might emulate the reads; unset UCX_PROTO_ENABLE")
@@ -376,15 +392,26 @@ class NixlTransport(TwoPathTransport):
 
     # -- the path to a peer
 
+    @property
+    def features(self) -> tuple[str, ...]:
+        return (*super().features, LACKS_RDMA) if self._no_rdma else super().features
+
     def _write_hazard(self) -> str | None:
         """Report that UCX would emulate writes. A failed acknowledgement of one is fatal to it."""
-        if not self.may_send:
-            # Without the fallback, only those writes can serve a request.
-            return None
-        uses_tcp = self._backend == "UCX" and not self._nics and _allows(self._selection(), "tcp")
-        if uses_tcp and self.has_gpu_memory:
-            return "UCX has no RDMA device, and would emulate writes to the GPU"
+        if self._no_rdma and self._avoids_emulation:
+            return f"{self._no_rdma}, and would emulate writes to the GPU"
         return None
+
+    def writer_hazard(self, features: Sequence[str]) -> str | None:
+        if LACKS_RDMA in features and self._avoids_emulation:
+            return "no NIC reaches prefill's memory, so UCX would emulate its writes to the GPU"
+        return None
+
+    @property
+    def _avoids_emulation(self) -> bool:
+        has_network = bool(self._nics) or _allows(self._selection(), "tcp")
+        # Without the fallback, only emulated writes can serve a request.
+        return self.has_gpu_memory and has_network and self.may_send
 
     def _make_peer(self, body: Any) -> Any:
         if isinstance(body, Descriptor) and body.is_mapped:
@@ -421,7 +448,7 @@ class NixlTransport(TwoPathTransport):
         if self._backend != "UCX":
             return super()._find_links(regions)
         links = []
-        if self._nics:
+        if not self._no_rdma:
             links.append("rdma")
         if self._ipc:
             if self._has_fabric():
@@ -440,7 +467,7 @@ class NixlTransport(TwoPathTransport):
             self._log(
                 "fallback_network",
                 # With RDMA the KV does take those devices, and a fallback has its own warning.
-                level=logging.INFO if self._nics else logging.WARNING,
+                level=logging.WARNING if self._no_rdma else logging.INFO,
                 text=f"KV that falls back to tcp goes to {advertised}, "
                 f"although UCX_NET_DEVICES is {devices}: {error}",
             )

@@ -352,6 +352,10 @@ class TwoPathTransport(AgentTransport):
             return None
         return self._mapper.name
 
+    def writer_hazard(self, features: Sequence[str]) -> str | None:
+        """Return why a prefill rank with these features should not write to this rank, or None."""
+        return None
+
     # -- decode
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:

@@ -55,6 +55,9 @@ LISTEN_S: Final = 0.005
 HITS_S: Final = 0.05
 """The intervals at which the endpoints' messages and the servers' files are polled."""
 
+READY_S: Final = 0.25
+"""The interval at which a restarting server is asked whether it is ready."""
+
 REFERENCE_REQUESTS_MAX: Final = 8
 """How many requests the reference server gets at once."""
 
@@ -216,7 +219,7 @@ class Incident:
         self.stream.emit(event)
         if isinstance(event, FaultBegan):
             self._record(event)
-        elif isinstance(event, FaultEnded) and self._trace is not None:
+        elif isinstance(event, FaultEnded):
             task = asyncio.create_task(self._record_end(event))
             self._ends.add(task)
             task.add_done_callback(self._ends.discard)
@@ -233,11 +236,12 @@ class Incident:
     async def _record_end(self, event: FaultEnded) -> None:
         """Record the end of a fault.
 
-        A restarted server counts as back when it answers, not when it was started.
+        A restarted server counts as back when it answers, not when it was started. It is asked
+        also if nothing is traced, so that every connector bears the same load.
         """
         engine = self.engine(event.node)
         while engine is not None and not await asyncio.to_thread(engine.server.is_ready):
-            await asyncio.sleep(LISTEN_S)
+            await asyncio.sleep(READY_S)
         self._record(event)
 
     def mark(self, node: str, mark: str) -> None:

@@ -5,6 +5,8 @@ There is no device thread: whoever waits for a kernel runs it, so no timing is i
 
 from __future__ import annotations
 
+import ctypes
+import itertools
 import threading
 import time
 import traceback
@@ -19,6 +21,7 @@ import torch
 from support.emulated_cuda import graphs
 
 QUERIES_UNTIL_DONE = 3
+POOL_SIZE = 32
 
 
 class _Thread(threading.local):
@@ -41,7 +44,7 @@ def index_of(device: Any = None) -> int:
 
 
 class Stream:
-    """``torch.cuda.Stream``. Like torch's own, it is not ordered with the default stream."""
+    """A stream that is not ordered with the default stream."""
 
     def __init__(self, device: Any = None, priority: int = 0, *, gpu: Gpu | None = None) -> None:
         self.gpu = gpu or GPUS[index_of(device)].use()
@@ -101,6 +104,38 @@ class Stream:
         self.launch(lambda: other.finish(count))
 
 
+class PooledStream:
+    """``torch.cuda.Stream``. It returns the next stream of a pool, for each GPU and priority."""
+
+    def __new__(cls, device: Any = None, priority: int = 0) -> Any:
+        gpu = GPUS[index_of(device)].use()
+        if priority not in gpu.pools:
+            gpu.pools[priority] = itertools.cycle([Stream(gpu=gpu) for _ in range(POOL_SIZE)])
+        return next(gpu.pools[priority])
+
+
+_created: list[Stream] = []
+
+
+@ctypes.CFUNCTYPE(ctypes.c_int, ctypes.POINTER(ctypes.c_void_p), ctypes.c_uint)
+def create_with_flags(handle: Any, flags: int) -> int:
+    """``cudaStreamCreateWithFlags``. A blocking stream is as bad as the default stream itself."""
+    _created.append(Stream() if flags == 1 else current_gpu().default)
+    handle[0] = len(_created)
+    return 0
+
+
+class ExternalStream:
+    """``torch.cuda.ExternalStream``. It does not own the stream."""
+
+    def __init__(self, handle: int, device: Any = None) -> None:
+        self._stream = _created[handle - 1]
+        assert self._stream.gpu.index == index_of(device), "the stream is on another GPU"
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+
 class Event:
     """``torch.cuda.Event``. Asking it opens a context on the caller's current GPU."""
 
@@ -109,9 +144,13 @@ class Event:
         self._count = 0
         self._queries = 0
         self._reached_s = 0.0
+        self._is_timed = enable_timing
 
     def record(self, stream: Stream | None = None) -> None:
-        self._stream = stream or current_stream()
+        stream = stream or current_stream()
+        if self._stream is not None and self._stream.gpu is not stream.gpu:
+            raise RuntimeError("Event device does not match recording stream's device")
+        self._stream = stream
         self._stream.gpu.use().events += 1
         self._count = self._stream.launched
         self._queries = 0
@@ -139,6 +178,8 @@ class Event:
         return self._stream.finished >= self._count
 
     def elapsed_time(self, end: Event) -> float:
+        if not (self._is_timed and end._is_timed):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'.")
         return (end._reached_s - self._reached_s) * 1e3
 
 
@@ -151,6 +192,7 @@ class Gpu:
     copiers: the names of the threads that queued kernels outside the default stream.
     events: how many events were recorded.
     pinned: the sizes of the pinned buffers that were allocated in its context.
+    has_dma_buf: a NIC can reach its memory.
     """
 
     def __init__(self, index: int) -> None:
@@ -158,12 +200,14 @@ class Gpu:
         self.running = threading.Event()
         self.streams: list[weakref.ref[Stream]] = []
         self.default = Stream(gpu=self)
+        self.pools: dict[int, Iterator[Stream]] = {}
         self.stalls: list[tuple[str, str]] | None = None
         self.reset()
 
     def reset(self) -> None:
         """Finish all work, and forget the records and settings."""
         self.events = 0
+        self.has_dma_buf = True
         self.bytes_per_s = 0
         self.running.set()
         self.synchronize()
@@ -185,6 +229,13 @@ class Gpu:
 
 
 GPUS = [Gpu(index) for index in range(3)]
+
+
+@ctypes.CFUNCTYPE(ctypes.c_int, ctypes.POINTER(ctypes.c_int), ctypes.c_int, ctypes.c_int)
+def get_attribute(value: Any, attribute: int, index: int) -> int:
+    """``cuDeviceGetAttribute``, which knows only ``CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED``."""
+    value[0] = attribute == 124 and GPUS[index].has_dma_buf
+    return 0
 
 
 def current_gpu() -> Gpu:

@@ -31,7 +31,8 @@ def install() -> object:
     vars(torch.cuda).update(
         CUDAGraph=graphs.Graph,
         Event=streams.Event,
-        Stream=streams.Stream,
+        ExternalStream=streams.ExternalStream,
+        Stream=streams.PooledStream,
         current_device=index_of,
         current_stream=streams.current_stream,
         device=streams.device_selected,
@@ -62,7 +63,12 @@ class _LibraryOrDriver(ctypes.CDLL):
 
     def __new__(cls, name: Any, mode: int = 0, *arguments: Any, **named: Any) -> Any:
         if name == "libcuda.so.1" and mode & os.RTLD_NOLOAD:
-            return SimpleNamespace(cuThreadExchangeStreamCaptureMode=graphs.exchange_mode)
+            return SimpleNamespace(
+                cuDeviceGetAttribute=streams.get_attribute,
+                cuThreadExchangeStreamCaptureMode=graphs.exchange_mode,
+            )
+        if name == torch._C.__file__ and mode & os.RTLD_NOLOAD:
+            return SimpleNamespace(cudaStreamCreateWithFlags=streams.create_with_flags)
         return super().__new__(cls)
 
 

@@ -10,7 +10,7 @@ from support.waiting import until
 from system.cuda.cuda_ranks import Cluster, on_another_machine, outcome, paths
 
 from kvpoll.harness.workers.engine import Script
-from kvpoll.runtime.transports.agents import agent_peer
+from kvpoll.runtime.transports.agents import agent_peer, nics
 
 pytestmark = [
     pytest.mark.engines,
@@ -64,6 +64,29 @@ def test_decode_frees_its_pages_and_serves_the_next_prefill(tmp_path, transport,
         until(lambda: decode.call("held") == 0, "the pages")
         assert cluster.serve(cluster.prefill(), decode) == {"ok"}
         assert decode.call("overwritten") == 0
+
+
+def with_a_nic_only_here():
+    nics.active = lambda names: {"mlx5_0"}
+
+
+def with_a_nic_that_cannot_reach_the_gpu():
+    """Like such a NIC, UCX's TCP cannot register GPU memory."""
+    from support.emulated_cuda.streams import GPUS
+
+    with_a_nic_only_here()
+    for gpu in GPUS:
+        gpu.has_dma_buf = False
+
+
+@pytest.mark.parametrize("prepare", [with_a_nic_that_cannot_reach_the_gpu, with_a_nic_only_here])
+def test_a_nic_alone_does_not_make_decode_take_writes(tmp_path, prepare):
+    with Cluster(tmp_path, "nixl", NO_IPC) as cluster:
+        decode = cluster.decode(node=9, prepare=prepare)
+        room = kill_prefill_while_decode_lags(cluster, decode, way="tcp")
+        assert outcome(decode, room) == "prefill_lost"
+        until(lambda: decode.call("held") == 0, "the pages")
+        assert cluster.serve(cluster.prefill(), decode) == {"ok"}
 
 
 def test_by_default_mooncakes_tcp_does_not_carry_the_kv_of_a_gpu(tmp_path):

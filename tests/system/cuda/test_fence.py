@@ -98,9 +98,10 @@ def test_the_allow_list_matches_no_other_protocol_of_this_ucx():
     assert set(matching(names, protocols.pattern(sorted(allowed)))) == allowed
 
 
-def as_a_remote_writer_that_pauses():
+def as_a_remote_writer_that_pauses(prepare):
     """Pause this prefill once, just before it hands pages to the library."""
     on_another_machine()
+    prepare()
     begin = AgentPeer.begin
 
     def pause_and_begin(peer, part, tag):
@@ -122,7 +123,7 @@ def as_a_remote_writer_that_pauses():
 )
 def test_a_paused_writer_reaches_no_page_after_the_fence(tmp_path, transport, variables, prepare):
     with Cluster(tmp_path, transport, variables) as cluster:
-        prefill = cluster.prefill(prepare=as_a_remote_writer_that_pauses)
+        prefill = cluster.prefill(prepare=partial(as_a_remote_writer_that_pauses, prepare))
         decode = cluster.decode(prepare=prepare, node=9)
         room = cluster.begin(prefill, decode, chunks=1)
         status = Path(f"/proc/{prefill.pid}/status")

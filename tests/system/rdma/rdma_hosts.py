@@ -24,7 +24,6 @@ from kvpoll.runtime import (
     Settings,
 )
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.transports.nixl import agent as nixl
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.mapping import Sizes
 
@@ -133,11 +132,7 @@ class Group:
 
 
 def tune_nixl() -> None:
-    """Adapt this process to a network namespace and to emulation. Call it before a transport is
-    made.
-    """
-    if NICS["decode"].startswith("rxe"):
-        nixl.PROGRESS_PAUSE_US = 20_000  # idle progress threads would take half of the guest
+    """Adapt this process to a network namespace. Call it before a transport is made."""
     # the NICs' addresses stay in the first namespace
     os.environ["UCX_IB_ROCE_REACHABILITY_MODE"] = "all"
 

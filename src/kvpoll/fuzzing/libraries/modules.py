@@ -56,7 +56,7 @@ def _adapt_kvpoll() -> None:
     # These look at the real process's sockets and files. Each now returns an empty collection.
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list)
-    vars(stalled).update(peers_with_unsent_bytes=set)
+    vars(stalled).update(open_files=set)
     vars(agent).update(listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
     # Mooncake writes as over RDMA, so that the library's faults reach the KV.
     setattr(transport.MooncakeTransport, "_write_hazard", lambda _: None)  # noqa: B010

@@ -17,6 +17,8 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from unittest import mock
 
+from kvpoll.runtime.transports.nixl.agent import PROGRESS_PAUSE_US
+
 if TYPE_CHECKING:
     from torch import Tensor
     from vllm.config import VllmConfig
@@ -24,9 +26,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 NIXL_CONNECTORS: Final = ("NixlConnector", "NixlPullConnector", "NixlPushConnector")
-
-NIXL_IDLE_WAIT_US: Final = 100_000
-"""How long NIXL's progress thread waits for an event. An event wakes it at once."""
 
 
 class _NixlAgentConfig(Protocol):
@@ -121,7 +120,7 @@ def _let_nixl_sleep() -> None:
     make_agent = bindings.nixlAgent
 
     def make_sleeping_agent(name: str, config: _NixlAgentConfig) -> object:
-        config.pthrDelay = NIXL_IDLE_WAIT_US
+        config.pthrDelay = PROGRESS_PAUSE_US  # kvpoll's own, so that both are measured alike
         return make_agent(name, config)
 
     bindings.nixlAgent = make_sleeping_agent

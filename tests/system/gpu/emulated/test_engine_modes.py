@@ -2,6 +2,7 @@
 algorithms.
 """
 
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -11,7 +12,7 @@ import pytest
 import torch
 from support.emulated_cuda import graphs
 from support.emulated_cuda.memory import bus_address
-from support.emulated_cuda.streams import GPUS
+from support.emulated_cuda.streams import GPUS, POOL_SIZE
 from support.endpoint_stage import LIMIT_S, Stage, fill, same_bytes
 from support.nixl_double import OPTIONS, Library
 from system.gpu.emulated.gpu_stage import SMALL, deterministic, pool_on
@@ -146,3 +147,19 @@ def test_a_deterministic_copy_from_the_host_changes_only_its_pages():
         pool.copy(mirror, [15, 3])
     assert [page for page in range(SMALL.pages) if pool.get(0, "v", page).any()] == [3, 15]
     assert (pool.get(0, "v", 15) == 15).all()
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_a_transfer_waits_for_no_stream_of_torchs_pool(path):
+    """The model may have any of them."""
+    pools = {"prefill": {"pool": pool_on(SMALL, 1)[0]}, "decode": {"pool": pool_on(SMALL, 2)[0]}}
+    with Stage(layout=SMALL, **pools, **PATHS[path]) as stage:
+        fill(stage.prefill, PAGES, seed=1)
+        computed = torch.cuda.current_stream(1).record_event()
+        finished = []
+        for gpu, _ in itertools.product((1, 2), range(POOL_SIZE)):
+            torch.cuda.Stream(gpu).launch(lambda: finished.append(threading.current_thread().name))
+        sender, receiver = stage.ready(PAGES)
+        sender.send(PAGES, last=True, after=computed)
+        assert receiver.wait(timeout_s=LIMIT_S) is KVPoll.Success
+        assert not finished

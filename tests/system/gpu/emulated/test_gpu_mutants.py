@@ -22,7 +22,7 @@ MUTANTS = {
     "no wait for the download": (CudaDevice.start_download, "event.synchronize", "int", "wrong bytes"),
     "no wait for the upload": (CudaDevice.start_upload, "event.synchronize", "int", "wrong bytes"),
     "threads stay on GPU 0": (selector, "set_device, index", "set_device, 0", "wrong device"),
-    "copies on the model's stream": (CudaDevice.__init__, "cuda.Stream", "cuda.current_stream", STALL),
+    "copies on the model's stream": (CudaDevice.__init__, "own_stream(self.torch, ", "self.torch.cuda.current_stream(", STALL),
     "a wait for the whole device": (CudaDevice.start_download, "event.synchronize", "self.torch.cuda.synchronize", STALL),
 }  # fmt: skip
 

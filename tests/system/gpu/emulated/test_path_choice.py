@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from support.emulated_cuda.memory import bus_address
-from support.emulated_cuda.streams import model_running
+from support.emulated_cuda.streams import GPUS, model_running
 from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage
 from support.nixl_double import OPTIONS, Library
 from system.gpu.emulated.gpu_stage import SMALL, hand_over, pool_on
@@ -16,6 +16,7 @@ from system.gpu.emulated.gpu_stage import SMALL, hand_over, pool_on
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.agents.mappings import CLAIMS
+from kvpoll.runtime.transports.nixl import gpudirect
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.plans import parts
 from kvpoll.runtime.transports.reading import paths
@@ -92,6 +93,39 @@ def test_only_writes_over_tcp_give_way_to_the_fallback_and_only_if_it_is_allowed
     monkeypatch.setenv("UCX_TLS", transports)
     hand_over(transport="nixl", options=OPTIONS | options)
     assert link.operations == operations
+
+
+@pytest.mark.parametrize(
+    ("without_dma_buf", "has_module", "variable", "reason"),
+    [
+        ((), False, "", None),
+        ((1, 2), True, "", None),
+        ((1, 2), False, "", "the GPU's driver has no dma-buf"),
+        ((), True, "UCX_IB_GPU_DIRECT_RDMA", "UCX_IB_GPU_DIRECT_RDMA is off"),
+        ((), False, "UCX_CUDA_COPY_DMABUF", "UCX_CUDA_COPY_DMABUF is off"),
+    ],
+)
+def test_a_nic_takes_writes_only_if_it_reaches_the_gpu(
+    link, monkeypatch, caplog, without_dma_buf, has_module, variable, reason
+):
+    monkeypatch.setattr(nics, "active", lambda names: {"mlx5_0"})
+    monkeypatch.setattr(gpudirect, "has_peer_memory_module", lambda: has_module)
+    monkeypatch.setenv("UCX_TLS", "rc,tcp,cuda_copy")
+    if variable:
+        monkeypatch.setenv(variable, "n")
+    for index in without_dma_buf:
+        GPUS[index].has_dma_buf = False
+    hand_over(**NIXL)
+    assert link.operations == (set() if reason else {"WRITE"})
+    assert reason in caplog.text if reason else not caplog.text
+
+
+def test_a_prefill_whose_nic_cannot_reach_its_gpu_does_not_write(link, monkeypatch):
+    monkeypatch.setattr(nics, "active", lambda names: {"mlx5_0"})
+    monkeypatch.setenv("UCX_TLS", "rc,tcp,cuda_copy")
+    GPUS[1].has_dma_buf = False
+    hand_over(**NIXL)
+    assert "WRITE" not in link.operations
 
 
 def test_nothing_is_read_if_ucx_would_ignore_the_allow_list(link, monkeypatch, caplog):
