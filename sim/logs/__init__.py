@@ -5,7 +5,7 @@ A log passes through the files in this order:
 * ``reading``: streams a file in blocks. ``exports`` splits a log service's JSON into records.
 * ``search``: finds the few lines that may matter. ``records`` unwraps them from JSON.
 * ``errors``: recognizes any crash or exception by its form, with the patterns of ``wordings``.
-* ``messages``: the transfer errors whose text is known. ``groups`` counts the lines of each.
+* ``groups`` counts the lines of each known error of ``spec.messages``. ``families`` places others.
 * ``history``: the errors of one server, and which it has survived. ``figures`` compares a failed
   allocation with the free memory that the log reports.
 * ``scan``: feeds each line to all of these.

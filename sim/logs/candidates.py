@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvpoll.sim.logs.consequences import errors_before
-from kvpoll.sim.logs.messages import known_messages
+from kvpoll.spec.messages import known_messages
 from kvpoll.sim.logs.scan import LogScan
 from kvpoll.sim.outcomes.catalogue import Race
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from kvpoll.sim.logs.errors import is_source, is_tolerated, printable
 from kvpoll.sim.logs.history import Log, Sighting
-from kvpoll.sim.logs.messages import LogMessage, Pattern
+from kvpoll.spec.messages import LogMessage, Pattern
 
 RAY_REPEATS: Final = re.compile(r"\[repeated (?P<count>\d{1,9})x across cluster\].*")
 """What Ray appends to a line in place of its repetitions."""

@@ -11,7 +11,8 @@ from dataclasses import replace
 
 from kvpoll.sim.logs.groups import Group
 from kvpoll.sim.logs.history import DEADLY, REAL, TRACEBACK_LINES, Log, Sighting
-from kvpoll.sim.logs.messages import LogMessage, family_of
+from kvpoll.sim.logs.families import family_of
+from kvpoll.spec.messages import LogMessage
 
 
 def guess_family(

@@ -21,7 +21,7 @@ from typing import Final
 from kvpoll.sim.logs import wordings
 from kvpoll.sim.logs.errors import Error, Form, Scanner, Stage
 from kvpoll.sim.logs.figures import Figures
-from kvpoll.sim.logs.messages import known_messages
+from kvpoll.spec.messages import known_messages
 from kvpoll.spec.causes import Cause
 
 ERRORS_MAX: Final = 4

@@ -18,7 +18,7 @@ from kvpoll.sim.logs.errors import (
 )
 from kvpoll.sim.logs.groups import RAY_REPEATS, Group, Groups, Recognized
 from kvpoll.sim.logs.history import DEADLY, REAL, Log, Sighting
-from kvpoll.sim.logs.messages import LogMessage, Pattern, patterns
+from kvpoll.spec.messages import LogMessage, Pattern, patterns
 from kvpoll.sim.logs.reading import LogFile, container_of
 from kvpoll.sim.logs.records import unwrapped
 from kvpoll.sim.logs.search import COLOUR, Anchor, Search

@@ -18,7 +18,7 @@ from kvpoll.commands.options import (
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_checked, show_view_command
-from kvpoll.engines.watch.checks.files import has_recordings, trace_paths
+from kvpoll.engines.watch.checks.files import trace_paths
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
 from kvpoll.sim.outcomes.results import violation_objects
@@ -43,11 +43,7 @@ def add(parser: argparse.ArgumentParser) -> None:
             "several endpoint traces of one machine, or the folders of KVPOLL_WATCH"
         ),
     )
-    parser.add_argument(
-        "--follow",
-        action="store_true",
-        help="keep checking the recordings of KVPOLL_WATCH while they grow, until Ctrl-C",
-    )
+    validate_watched.add(parser)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
     add_require_checked(parser)
@@ -88,7 +84,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Validate the trace and print the verdict."""
-    if arguments.follow or has_recordings(arguments.traces):
+    if validate_watched.is_wanted(arguments):
         return validate_watched.act(arguments, screen)
     trace = _open(arguments)
     for name in arguments.only or ():

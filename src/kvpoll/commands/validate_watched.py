@@ -4,28 +4,30 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import shlex
 import signal
 import time
 from collections.abc import Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import Final
 
+from kvpoll.commands import validate_report
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.commands.status import exit_status
-from kvpoll.engines.watch.checks import Finding, Recordings, Report, has_recordings
-from kvpoll.engines.watch.checks.findings import New
+from kvpoll.engines.watch.checks import Recordings, Report, has_recordings, metrics, notices
+from kvpoll.engines.watch.checks.clocks import iso_time
+from kvpoll.engines.watch.checks.files import STARTED_MAX
+from kvpoll.engines.watch.checks.holes import local_time
 from kvpoll.runtime.system.log_escaping import escaped
-from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 
 LOOK_S: Final = 1.0
 STATUS_S: Final = 60.0
 """With --follow: the time between two readings, and between two lines that show progress."""
 
-SHOWN_IDS: Final = 20
-"""The most request ids of a finding that are printed without --verbose."""
+SECONDS: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 ONLY_FOR_TRACES: Final = {
     "profile": "--profile",
@@ -36,16 +38,57 @@ ONLY_FOR_TRACES: Final = {
     "max_violations": "--max-violations",
 }
 
-TITLES: Final = {
-    "likely": "Requests that may have got wrong KV:",
-    "possible": "Requests that cannot be ruled out:",
-    "none": "Broken rules, which by themselves harmed nobody:",
-}
-OUTCOMES: Final = {
-    "likely": "may have got wrong KV",
-    "possible": "cannot be ruled out",
-    "none": "broke a rule",
-}
+
+def add(parser: argparse.ArgumentParser) -> None:
+    """Declare the options that only the watcher's recordings have."""
+    parser.add_argument(
+        "--follow",
+        action="store_true",
+        help="keep checking the recordings of KVPOLL_WATCH while they grow, until Ctrl-C",
+    )
+    parser.add_argument(
+        "--metrics",
+        metavar="[HOST:]PORT",
+        type=_address,
+        help="with --follow, serve Prometheus metrics there (default host: 127.0.0.1)",
+    )
+    parser.add_argument(
+        "--since",
+        metavar="TIME",
+        type=_wall_time,
+        help="report on the recordings only from then on: an age such as 15m, 2h or 1d, "
+        "or a time such as 2027-01-31T14:00",
+    )
+
+
+def _address(text: str) -> tuple[str, int]:
+    host, _, port = text.rpartition(":")
+    if not re.fullmatch("[0-9]{1,5}", port) or int(port) >= 1 << 16:
+        raise argparse.ArgumentTypeError(f"{text!r} has no port; give 9464 or 0.0.0.0:9464")
+    return host.strip("[]") or "127.0.0.1", int(port)
+
+
+def _wall_time(text: str) -> float:
+    """Return seconds since 1970. A time without an offset is local."""
+    try:
+        if age := re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([smhd])", text):
+            return max(0.0, time.time() - float(age[1]) * SECONDS[age[2]])
+        wall_s = datetime.fromisoformat(text).timestamp()
+    except (ValueError, OverflowError):
+        remedy = "give an age such as 15m, 2h or 1d, or a time such as 2027-01-31T14:00"
+        raise argparse.ArgumentTypeError(f"{text!r} is no time; {remedy}") from None
+    return min(max(0.0, wall_s), STARTED_MAX)
+
+
+def is_wanted(arguments: argparse.Namespace) -> bool:
+    """Return whether the command is about the watcher's recordings. Raises BadInput."""
+    if arguments.metrics and not arguments.follow:
+        raise BadInput("--metrics serves only while the recordings are followed; add --follow")
+    if arguments.follow or has_recordings(arguments.traces):
+        return True
+    if arguments.since is not None and not any(Path(name).is_dir() for name in arguments.traces):
+        raise BadInput("--since applies only to the recordings of KVPOLL_WATCH; leave it out")
+    return arguments.since is not None
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -53,19 +96,29 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     _check_arguments(arguments)
     inputs = arguments.traces
     if arguments.follow:
-        report = _follow(inputs, screen, as_json=arguments.json)
+        report = _follow(inputs, arguments, screen)
     else:
         with screen.progress("checking the recordings", " bytes") as advance:
-            report = Recordings(inputs, progress=advance).finish()
-    repeat = shlex.join(["kvpoll", "validate", *inputs])
+            report = Recordings(inputs, progress=advance, since=arguments.since).finish()
+        screen.warn(*map(escaped, report.warnings))
+    since = [] if arguments.since is None else ["--since", iso_time(arguments.since)]
+    repeat = shlex.join(["kvpoll", "validate", *inputs, *since])
     if arguments.json:
         screen.json({**report.as_json(), "repeat": repeat})
     else:
-        show(report, screen, verbose=arguments.verbose)
-        if report.findings:
-            screen.command(shlex.join(["kvpoll", "view", *inputs]), "to see the first incident")
+        validate_report.show(report, screen, verbose=arguments.verbose)
+        if report.findings or report.outages:
+            screen.command(_view_command(inputs, report), "to see the first incident")
         screen.command(repeat)
     return exit_status(report.conclusion, screen, require_checked=arguments.require_checked)
+
+
+def _view_command(inputs: Sequence[str], report: Report) -> str:
+    """The page knows no --since, so a limited report names its first request by its room."""
+    rooms = [request.pair[0] for finding in report.findings for request in finding.requests]
+    rooms += [outage.first.room for outage in report.outages if outage.first.room]
+    chosen = ["--request", str(rooms[0])] if rooms and report.since is not None else []
+    return shlex.join(["kvpoll", "view", *inputs, *chosen])
 
 
 def _check_arguments(arguments: argparse.Namespace) -> None:
@@ -82,137 +135,63 @@ def _check_arguments(arguments: argparse.Namespace) -> None:
             remedy = "validate it alone, and without --follow"
             raise BadInput(f"{name}: is no recording of KVPOLL_WATCH; {remedy}")
 
+    if not arguments.follow and not has_recordings(arguments.traces):
+        raise BadInput("--since needs a recording of KVPOLL_WATCH, and these folders have none")
 
-def _follow(inputs: Sequence[str], screen: Screen, as_json: bool) -> Report:
+
+def _follow(inputs: Sequence[str], arguments: argparse.Namespace, screen: Screen) -> Report:
     """Print what is new until Ctrl-C or SIGTERM, and return the report."""
-
-    def show_new(new: New) -> None:
-        if as_json:
-            request = new.request and new.request.label
-            fields = {"kind": new.kind.name, "harm": new.kind.harm, "node": new.node}
-            screen.json({**fields, "request": request, "text": new.text})
-            return
-        subject = f"request {new.request.label} on {new.node}" if new.request else new.node
-        text = f"{subject} {OUTCOMES[new.kind.harm]}: {new.text}"
-        screen.say(escaped(text), "red" if new.kind.harm == "likely" else "yellow")
-
+    stream = _Stream(screen, as_json=arguments.json)
+    recordings = Recordings(
+        inputs, lambda new: stream.show(notices.of_finding(new)), since=arguments.since
+    )
+    served = metrics.Metrics()
     # A signal must not end a reading halfway, so it only ends the loop.
     signals: list[int] = []
-    recordings = Recordings(inputs, show_new)
-    status = _Status(screen)
-    with contextlib.ExitStack() as handlers:
+    with contextlib.ExitStack() as stack:
+        if arguments.metrics:
+            host, port = arguments.metrics
+            port = stack.enter_context(metrics.serving(served, host, port))
+            address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+            screen.error(f"serving metrics at http://{address}/metrics")
         for number in (signal.SIGINT, signal.SIGTERM):
             earlier = signal.signal(number, lambda number, _: signals.append(number))
-            handlers.callback(signal.signal, number, earlier)
+            stack.callback(signal.signal, number, earlier)
         while not signals:
             recordings.look(time.monotonic())
-            if not as_json:
-                status.show(recordings.report())
+            report = recordings.report()
+            served.update(report)
+            stream.update(report)
             time.sleep(LOOK_S)
     return recordings.finish()
 
 
-class _Status:
-    """Prints the waits when they change, and now and then how much has been checked."""
+class _Stream:
+    """Prints each notice, and now and then how much has been checked."""
 
-    def __init__(self, screen: Screen) -> None:
+    def __init__(self, screen: Screen, *, as_json: bool) -> None:
         self._screen = screen
+        self._as_json = as_json
+        self._notices = notices.Notices()
+        self._warned: set[str] = set()
         self._due_s = 0.0
-        self._shown: set[tuple[str, str]] = set()
 
-    def show(self, report: Report) -> None:
-        current = {(wait.node, wait.awaited) for wait in report.waits}
-        current |= {(silence.node, "") for silence in report.silences}
-        if current - self._shown:
-            _show_waits(report, self._screen)
-        self._shown = current
-        if time.monotonic() >= self._due_s:
+    def show(self, notice: notices.Notice) -> None:
+        if self._as_json:
+            self._screen.json(notice.as_json())
+            return
+        moment = notice.moment
+        line = f"{local_time(moment.wall_s)} {moment.rank.header.server}: {notice.sentence}"
+        is_alarm = notice.harm == "likely" or notice.kind == "outage"
+        self._screen.say(escaped(line), "red" if is_alarm else "yellow")
+
+    def update(self, report: Report) -> None:
+        self._screen.warn(*(escaped(text) for text in report.warnings if text not in self._warned))
+        self._warned.update(report.warnings)
+        for notice in self._notices.new_in(report):
+            self.show(notice)
+        if not self._as_json and time.monotonic() >= self._due_s:
             self._due_s = time.monotonic() + STATUS_S
-            ranks = plural(len(report.ranks), "rank")
-            self._screen.say(f"following {ranks}: {_moved(report)}; Ctrl-C prints the report")
-
-
-def show(report: Report, screen: Screen, *, verbose: bool) -> None:
-    """Print the findings, the waits, what was not checked, and the verdict."""
-    for line in _servers(report):
-        screen.say(escaped(line))
-    for harm, title in TITLES.items():
-        findings = [finding for finding in report.findings if finding.kind.harm == harm]
-        if findings:
-            screen.say()
-            screen.say(title, "red" if harm == "likely" else "yellow")
-        for finding in findings:
-            _show_finding(finding, screen, verbose)
-    if report.waits or report.silences:
-        screen.say()
-        _show_waits(report, screen)
-    screen.say()
-    screen.say("Not checked:")
-    for text in (*report.missing, *report.incomplete, *report.unchecked):
-        screen.wrap(escaped(text), 2, 4)
-    screen.say()
-    screen.say(_verdict(report), "green" if report.verdict == "holds" else "red")
-
-
-def _servers(report: Report) -> list[str]:
-    by_server: dict[str, list[str]] = {}
-    for name in sorted(report.ranks, key=lambda name: (not name.startswith("P"), name)):
-        by_server.setdefault(NodeName.parse(name).engine, []).append(name)
-    lines = []
-    for server, names in by_server.items():
-        header = report.ranks[names[0]]
-        started = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(header.started))
-        lines.append(
-            f"{server}: {header.engine} with {header.connector} at {header.server}, "
-            f"{plural(len(names), 'rank')}, started {started}"
-        )
-    return lines
-
-
-def _show_finding(finding: Finding, screen: Screen, verbose: bool) -> None:
-    kind = finding.kind
-    count = plural(finding.count, "request" if finding.requests else "time")
-    screen.wrap(f"{count}: {kind.title} ({INVARIANTS[kind.invariant].label})", 2, 4)
-    shown = finding.requests if verbose else finding.requests[:SHOWN_IDS]
-    for request in shown:
-        screen.say(escaped(f"    {request.label} on {request.node}"))
-    if 0 < len(shown) < finding.count:
-        screen.say(f"    and {finding.count - len(shown):,} more; --verbose lists them")
-    screen.wrap(escaped(f"first, on {finding.first.node}: {finding.example}"), 4, 6)
-    if kind.race:
-        screen.say(f"    known race: kvpoll reproduce {kind.race}")
-    if kind.known_as:
-        screen.wrap(f"known as {kind.known_as}", 4, 6)
-
-
-def _show_waits(report: Report, screen: Screen) -> None:
-    screen.say("Long waits and silent ranks, which are no violations:")
-    for wait in report.waits:
-        text = (
-            f"{wait.node} has {plural(len(wait.ids), 'request')} waiting for {wait.awaited}; "
-            f"the longest is {wait.ids[0]}, for {wait.longest_s:,.0f} s"
-        )
-        screen.wrap(escaped(text), 2, 4)
-    for silence in report.silences:
-        replaced = f"; {silence.successor} has replaced it" if silence.successor else ""
-        screen.say(
-            escaped(f"  {silence.node} has been silent for {silence.for_s:,.0f} s{replaced}")
-        )
-
-
-def _moved(report: Report) -> str:
-    return f"{plural(report.moved, 'request')} moved KV"
-
-
-def _verdict(report: Report) -> str:
-    if report.wrong_kv:
-        outcome = f"{plural(len(report.wrong_kv), 'request')} may have got wrong KV"
-    elif report.exposed:
-        outcome = f"wrong KV cannot be ruled out for {plural(len(report.exposed), 'request')}"
-    elif report.findings:
-        outcome = "no request got wrong KV that the watcher can see, but rules were broken"
-    elif report.missing:
-        outcome = "inconclusive, because the recordings do not show a whole transfer or deployment"
-    else:
-        outcome = "no invariant broke"
-    return f"{outcome} ({_moved(report)})"
+            ranks = plural(len(report.recording), "rank")
+            requests = validate_report.requests_in_words(report)
+            self._screen.say(f"following {ranks}: {requests}; Ctrl-C prints the report")

@@ -1,4 +1,4 @@
-"""Checks that each text of sim/logs/messages.toml and spec/causes.toml is in its program:
+"""Checks that each text of spec/messages.toml and spec/causes.toml is in its program:
 log_sources.py FOLDER ...
 
 The folders hold releases of the engines, and of NIXL with its UCX and Mooncake, whose binaries are
@@ -11,7 +11,7 @@ import re
 import sys
 from pathlib import Path
 
-from kvpoll.sim.logs.messages import known_messages
+from kvpoll.spec.messages import known_messages
 from kvpoll.spec.causes import GAP
 
 SOURCES = {

@@ -82,11 +82,10 @@ class Flusher:
             is_due = is_forced or now_s >= self._due_s.get(recorder, 0)
             if process.kernel is kernel.running.kernel and is_running and is_due:
                 self._due_s[recorder] = now_s + FLUSH_S
-                if not recorder.is_on:
-                    (self._folder / "turned-off").touch()
-                    continue
                 recorder._origin_s -= later_s
                 recorder.flush()
+                if recorder.has_failed:
+                    (self._folder / "has-failed").touch()
 
 
 def _now_s():

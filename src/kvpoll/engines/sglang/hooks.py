@@ -94,6 +94,7 @@ SEND_METADATA: Final = {
     "nixl": "disaggregation.nixl.conn.NixlKVReceiver.send_metadata",
 }
 RECEIVER_KEY: Final = f"{_COMMON}.CommonKVReceiver.kvpoll_watch_key"
+LOOK_UP_PREFILL: Final = f"{_COMMON}.CommonKVManager.try_ensure_parallel_info"
 RUN_BOOTSTRAP: Final = f"{_COMMON}.CommonKVBootstrapServer._run_server"
 TAKE_CHUNK: Final = "disaggregation.common.utils.FastQueue.get"
 THREAD_ERRORS: Final = "threading.excepthook"
@@ -324,6 +325,14 @@ PATCHES: Final = Patches(
         when="KVPOLL_WATCH",
         why="Records each room of a built-in backend, with its request id and its polls.",
         upstream="An observer of the status table",
+        process=Process.SCHEDULER,
+    ),
+    Patch(
+        (LOOK_UP_PREFILL,),
+        when="KVPOLL_WATCH",
+        why="Records a failed lookup, which SGLang reports as an abort. A filter on the backend's "
+        "logger reads the reason, and that of a failed registration.",
+        upstream="The reason in the request's failure",
         process=Process.SCHEDULER,
     ),
     Patch(

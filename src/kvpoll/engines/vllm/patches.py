@@ -223,6 +223,16 @@ PATCHES: Final = Patches(
         process=Process.SCHEDULER,
     ),
     Patch(
+        (
+            "NixlPullConnectorScheduler.checkpoint_prepare",
+            "NixlPullConnectorScheduler.checkpoint_restore",
+        ),
+        when="KVPOLL_WATCH",
+        why="Ends the recording before a checkpoint, and starts one for the restored engine's id.",
+        upstream="An observer of the scheduler's calls of its connector",
+        process=Process.SCHEDULER,
+    ),
+    Patch(
         ("KVConnectorProm.__init__",),
         when="KVPOLL_WATCH",
         why="Adds the watcher's counts to /metrics.",

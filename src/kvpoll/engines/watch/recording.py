@@ -1,23 +1,32 @@
 """Defines what the watcher of a stock engine writes, and ``kvpoll validate`` reads.
 
-Each rank writes numbered files. A file is an ordinary trace with a ``Header``, and its times are
-seconds of the rank's own monotonic clock. Nodes are named by the address that their peers use.
+Each rank writes numbered files of JSON lines: a ``Header``, and then the events of a trace and the
+``Record``s below. Times are seconds of the rank's own monotonic clock. Nodes are named by the
+address that their peers use.
 
 The rank that offers its pages is their *owner*: decode in SGLang, and prefill in vLLM. It records
 ``Reserved``, the message ``OFFER`` as ``Sent``, and ``Released``. Its peer records that message as
-``Delivered``, and each transfer as ``WritePosted`` and ``WriteSettled``. Only ``Reserved`` lists
-pages. It lists none if they are not observed.
+``Delivered``, and each transfer as ``WritePosted`` and ``WriteSettled``. ``Reserved`` lists no
+pages if they are not observed, and only the first if it follows a ``PageList``.
 """
 
 from __future__ import annotations
 
-from typing import Final, Literal
+import re
+import zlib
+from typing import Any, Final, Literal
 
 import msgspec
+import numpy as np
 
-from kvpoll.spec.trace import WITH_PEERS
+from kvpoll.spec.trace import WITH_PEERS, Pair
 
-VERSION: Final = 1
+VERSION: Final = 2
+READABLE: Final = (1, VERSION)
+"""Format 2 only adds to format 1: the ``Record``s, ``follows_t``, and more causes of a failure."""
+
+TESTED: Final = {"vLLM": ("0.32", "0.36"), "SGLang": ("0.5.23", "1.0.1")}
+"""The releases on which the watcher has run."""
 
 OFFER: Final = "Metadata"
 """The message that names the owner's pages. Its serial tells two offers of one room apart."""
@@ -42,6 +51,15 @@ SPENT_LEASE: Final = "KV from an ended lease"
 SHARED_LEASE: Final = "KV from a shared lease"
 """The values of ``Misread.what``."""
 
+LEASE_EXPIRED: Final = "lease_expired"
+LEASE_MAY_HAVE_EXPIRED: Final = "lease_may_have_expired"
+READ_FAILED: Final = "read_failed"
+HANDSHAKE_FAILED: Final = "handshake_failed"
+READ_DECLINED: Final = "read_declined"
+ABORTED: Final = "aborted"
+NEEDED_NO_KV: Final = "needed_no_kv"
+"""The values of ``Stepped.cause`` in vLLM. In SGLang it is the engine's own message."""
+
 Role = Literal["prefill", "decode", "both", "bootstrap"]
 
 
@@ -54,8 +72,9 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     server: the same text for all ranks of a server, also after a restart.
     position: such as "dp1/tp0"; "" for a server's only rank.
     instance: the same text for all files of this process.
-    started: the wall clock at time 0, in seconds since 1970. No verdict depends on it.
+    started: the wall clock at time 0, in seconds since 1970. It only dates what is reported.
     number: that of this file, from 0.
+    follows_t: the time of the last event in the file before it.
     unchecked: what the watcher cannot see on this rank.
     """
 
@@ -75,4 +94,75 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     instance: str = ""
     started: float = 0.0
     number: int = 0
+    follows_t: float = 0.0
     unchecked: tuple[str, ...] = ()
+
+    @property
+    def untested_warning(self) -> str:
+        """The warning about this release of the engine, or "" if it has been tested."""
+        name, _, version = self.engine.partition(" ")
+        tested = TESTED.get(name, ())
+        if not tested or any(re.match(rf"{re.escape(each)}(?!\d)", version) for each in tested):
+            return ""
+        return (
+            f"kvpoll watch has not been tested with {self.engine}, and may miss faults in it; "
+            f"tested: {', '.join(tested)}"
+        )
+
+
+class Record(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True):
+    """A line that only a recording has. No monitor reads it."""
+
+    t: float
+    node: str
+
+
+class PageList(Record, frozen=True):
+    """The pages of the next ``Reserved``, if they are many.
+
+    The ranks of a TP group offer the same pages, so only one of them packs each list. The others
+    name it by its ``digest``.
+    """
+
+    digest: int
+    packed: bytes = b""
+
+
+class Prompted(Record, frozen=True):
+    """Lets two legs of a request of vLLM be matched although no lease connects them.
+
+    leg: "lease" if prefill has leased its blocks as ``pair``. "prefill" and "decode" stand for a
+        request without ``kv_transfer_params``, which has asked for one token or for more.
+    digests: 24 bits of a few of the prompt's tokens, for each length that prefill may have seen.
+    """
+
+    rid: str
+    leg: Literal["lease", "prefill", "decode"]
+    digests: tuple[int, ...]
+    pair: Pair | None = None
+
+
+class Unregistered(Record, frozen=True):
+    """A prefill rank of SGLang has given up registering at its bootstrap server."""
+
+    message: str
+
+
+RECORDS: Final = (PageList, Prompted, Unregistered)
+
+
+def pack_pages(pages: Any) -> bytes:
+    """Compress a NumPy array of pages, without its order. Most of the work releases the GIL."""
+    steps = np.diff(np.sort(pages), prepend=0).astype("<i4")
+    # The high bytes are nearly all 0, so they compress best side by side.
+    return zlib.compress(steps.view(np.uint8).reshape(-1, 4).T.tobytes(), 1)
+
+
+def unpack_pages(packed: bytes, size_bytes_max: int = 64 << 20) -> tuple[int, ...]:
+    """Return the pages that ``pack_pages`` was given, or none if the bytes are damaged."""
+    try:
+        planes = np.frombuffer(zlib.decompressobj().decompress(packed, size_bytes_max), np.uint8)
+        steps = planes.reshape(4, -1).T.copy().view("<i4")
+    except (zlib.error, ValueError):
+        return ()
+    return tuple(steps.cumsum().tolist())

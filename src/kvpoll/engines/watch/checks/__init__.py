@@ -1,16 +1,21 @@
 """Checks what the watcher has recorded on the ranks of a stock engine, with the usual monitors.
 
 The ranks share no clock, so there is no merged trace. Each rank's events are checked in its own
-order and time. A peer's transfer is added to them at the earliest time that the messages between
-the two allow. If it still overlaps the release of its pages, it did so whatever the clocks show.
+order and time. A peer's transfer is placed at the earliest time that the messages between the two
+allow. If it still overlaps the release of its pages, it did so whatever the clocks show.
 
 Read in this order:
 
-* ``recordings``: the entry point. ``files`` finds and reads the files of each rank.
+* ``recordings``: the entry point. ``files`` finds and reads the files of each rank, and ``clocks``
+  keeps that in step.
 * ``ranks``: what is known of one rank so far. ``offers`` pairs its messages with its peers'.
-* ``monitors`` runs the monitors on one rank.
-* ``findings`` sorts the violations by their harm, ``waits`` lists who waits for what, and
-  ``report`` has the result.
+* Wrong KV: ``holdings`` has a rank's pages, ``monitors`` starts the monitors, and ``findings`` sorts
+  their violations by harm.
+* Failures: ``ledger`` joins the legs of each request, ``causes`` explains its end, and ``outcomes``
+  counts the ends and finds outages.
+* ``waits`` lists who waits for what, and ``holes`` what is not recorded.
+* ``report`` has the result. While the files grow, ``notices`` has what is new in it, and
+  ``metrics`` serves it to Prometheus.
 * ``incident`` prepares one request for ``kvpoll view``.
 """
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import gzip
+import io
 import json
+import os
+import re
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Union
 
 import msgspec
 
@@ -17,24 +21,35 @@ from kvpoll.engines.watch.recording import Header
 from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import is_gzipped, note_input, refuse_wide_text
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import DECODER, Marked
+from kvpoll.spec.trace import EVENTS, Marked
 
 HEADER_BYTES_MAX: Final = 1 << 16
 STARTED_MAX: Final = 1e10
 READ_ERRORS: Final = (OSError, EOFError, zlib.error)
 
+_DECODER: Final = msgspec.json.Decoder(Union[(*EVENTS.values(), *recording.RECORDS)])  # noqa: UP007  (built at run time)
+
 
 def trace_paths(inputs: Sequence[str]) -> list[Path]:
     """Return the files among the inputs, and the traces in and below their folders."""
-    paths = []
+    return [path for path in map(Path, trace_names(inputs)) if path.is_file()]
+
+
+def trace_names(inputs: Sequence[str]) -> list[str]:
+    """Do the same without a call for each file, so some of these may be no regular files."""
+    names = []
     for name in inputs:
-        path = Path(name)
-        if path.is_dir():
-            inside = (found for found in path.rglob("*") if _is_trace_name(found.name.lower()))
-            paths += sorted(found for found in inside if found.is_file())
-        elif name != "-" and path.is_file():
-            paths.append(path)
-    return paths
+        if Path(name).is_dir():
+            inside = (
+                f"{folder}{os.sep}{file}"
+                for folder, _, files in os.walk(name)
+                for file in files
+                if _is_trace_name(file.lower())
+            )
+            names += sorted(inside)
+        elif name != "-":
+            names.append(name)
+    return names
 
 
 def _is_trace_name(name: str) -> bool:
@@ -49,7 +64,8 @@ def has_recordings(inputs: Sequence[str]) -> bool:
 
 def _open(path: Path) -> Any:
     note_input(path)
-    return gzip.open(path) if is_gzipped(path) else path.open("rb")
+    # The buffer saves a call of Python code for each line.
+    return io.BufferedReader(gzip.open(path)) if is_gzipped(path) else path.open("rb")
 
 
 def read_header(path: Path) -> Header | None:
@@ -69,10 +85,10 @@ def read_header(path: Path) -> Header | None:
         return None
     if not isinstance(fields, dict) or "kvpoll_watch" not in fields:
         return None
-    if fields["kvpoll_watch"] != recording.VERSION:
+    if fields["kvpoll_watch"] not in recording.READABLE:
         raise BadInput(
             f"{path}:1: is a recording of format {fields['kvpoll_watch']!r}, and this kvpoll reads "
-            f"format {recording.VERSION}; use the release that has recorded it"
+            f"formats up to {recording.VERSION}; use the release that has recorded it"
         )
     try:
         header = msgspec.convert(fields, Header)
@@ -92,84 +108,111 @@ def _content(line: bytes) -> bytes:
 
 
 class Source:
-    """Reads the files of one process. A missing file or a damaged line becomes a gap.
+    """Reads the files of one process. A missing part or a damaged line becomes a gap.
 
-    damage: where the first damaged line is, if there is one.
+    The files before the first one are no gap, because a rank deletes its oldest.
+
+    damage: where the latest damaged line is, if there is one.
     read_bytes: how much of the files has been read.
+    is_rotated: it begins with a later file than the process did.
     """
 
     def __init__(self, header: Header) -> None:
         self.header = header
         self.damage: str | None = None
         self.read_bytes = 0
-        self._paths: dict[int, Path] = {}
+        self.is_rotated = False
+        # The current file and the later ones, each with its ``follows_t``.
+        self._files: dict[int, tuple[Path, float]] = {}
         self._number = -1
         self._offset = 0
         self._line = 0
         self._t = 0.0
 
-    def add(self, path: Path, number: int) -> None:
+    def add(self, path: Path, header: Header) -> None:
         """Add a file. Of two copies, the longer one counts."""
-        other = self._paths.get(number)
-        if other is None or (number > self._number and _size(path) > _size(other)):
-            self._paths[number] = path
+        other = self._files.get(header.number)
+        if header.number >= self._number and (other is None or _size(path) > _size(other[0])):
+            self._files[header.number] = path, header.follows_t
 
     @property
-    def size_bytes(self) -> int:
-        """The size of all its files."""
-        return sum(map(_size, self._paths.values()))
+    def unread_bytes(self) -> int:
+        """The size of what has not been read yet."""
+        return max(0, sum(_size(path) for path, _ in self._files.values()) - self._offset)
+
+    def preview(self, names: re.Pattern[bytes]) -> Iterator[Any]:
+        """Yield the events of the lines that begin with a match, and leave them unread."""
+        for _, (path, _) in sorted(self._files.items()):
+            with contextlib.suppress(*READ_ERRORS), _open_current(path) as file:
+                lines = filter(names.match, file_limits.TRACE_LINE.lines(file, path))
+                yield from filter(None, map(_decode, lines))
 
     def events(self) -> Iterator[Any]:
         """Yield the events that have not been read yet. Raises BadInput for a line that is huge."""
         while True:
             # A rank ends a file before it begins the next, so this is decided before reading.
-            later = min((number for number in self._paths if number > self._number), default=None)
+            later = min((number for number in self._files if number > self._number), default=None)
             if self._number >= 0:
                 yield from self._rest_of_file(is_complete=later is not None)
             if later is None:
                 return
-            if later != self._number + 1:
+            if self._number < 0:
+                self.is_rotated = later > 0
+            elif later != self._number + 1 or self._t < self._files[later][1]:
                 yield self._gap()
+            self._files.pop(self._number, None)
             self._number = later
             self._offset = 0
             self._line = 0
 
     def _rest_of_file(self, is_complete: bool) -> Iterator[Any]:
-        path = self._paths[self._number]
+        path, _ = self._files[self._number]
         try:
-            with _open(path) as file:
+            with _open_current(path) as file:
                 file.seek(self._offset)
                 for line in file_limits.TRACE_LINE.lines(file, path):
                     event = _decode(line)
                     if event is None and not line.endswith(b"\n") and not is_complete:
                         return  # The rest of this line may still come.
-                    is_header = event is None and b'"kvpoll_watch"' in line
                     self._offset += len(line)
                     self.read_bytes += len(line)
                     self._line += 1
-                    if event is not None and event.t >= self._t:
+                    if event is not None and self._t <= event.t < STARTED_MAX:
                         self._t = event.t
                         yield event
-                    elif _content(line) and not is_header:
-                        self.damage = self.damage or f"{path}:{self._line}"
+                    elif _content(line) and (event is not None or b'"kvpoll_watch"' not in line):
+                        self.damage = f"{path}:{self._line}"
                         yield self._gap()
         except READ_ERRORS:
-            if is_complete:  # The rank has deleted it before it was read.
+            if is_complete and self._t:  # The rank has deleted it before it was read.
                 yield self._gap()
 
     def _gap(self) -> Marked:
         return Marked(self._t, self.header.node, recording.GAP)
 
 
+def _open_current(path: Path) -> Any:
+    """Open a file that its rank may have compressed since it was found."""
+    try:
+        return _open(path)
+    except FileNotFoundError:
+        return _open(Path(f"{path}.gz"))
+
+
 def _decode(line: bytes) -> Any:
     try:
-        return DECODER.decode(line)
+        return _DECODER.decode(line)
     except (ValueError, RecursionError):
         return None
 
 
 def _size(path: Path) -> int:
+    """Return the size of a file's contents. gzip has that in its last four bytes."""
     try:
+        if is_gzipped(path):
+            with path.open("rb") as file:
+                file.seek(-4, os.SEEK_END)
+                return int.from_bytes(file.read(), "little")
         return path.stat().st_size
     except OSError:
         return 0

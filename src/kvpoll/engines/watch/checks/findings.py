@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.spec.evidence import safety
 from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.trace import Pair, Violated
@@ -93,7 +94,15 @@ LOOP_ENDED: Final = Kind(
 UNLOADED: Final = Kind(
     "unloaded_block", "S5", harm="likely", title="decode used a block that was never loaded"
 )
+UNKNOWN: Final = Kind(
+    "unknown",
+    "S5",
+    harm="likely",
+    title="a finding of a kind that this kvpoll does not know; check it with the one that recorded",
+)
 BY_MISREAD: Final = {
+    recording.UNLOADED_KV: UNLOADED,
+    recording.UNLOADED_STATE: UNLOADED,
     recording.UNLOADED_WINDOW: UNLOADED._replace(
         name="unloaded_window",
         title="decode used a block of a sliding window that was never loaded",
@@ -140,11 +149,14 @@ class Finding:
 
     example: the sentence of the first, with request ids.
     count: of its requests, or of its violations if they concern none.
+    began, latest: the moments of the first and the last.
     """
 
     kind: Kind
     first: Violated
     example: str
+    began: Moment
+    latest: Moment
     count: int = 0
     requests: list[Request] = field(default_factory=list)
 
@@ -156,6 +168,7 @@ class New(NamedTuple):
     node: str
     request: Request | None
     text: str
+    moment: Moment
 
 
 class Findings:
@@ -178,26 +191,30 @@ class Findings:
                 findings[PAGES_EXPOSED] = replace(exposed, count=count, requests=others)
         return sorted(findings.values(), key=lambda finding: HARMS.index(finding.kind.harm))
 
-    def add(self, violated: Violated, rank: Rank) -> Iterator[New]:
+    def add(self, violated: Violated, rank: Rank, moment: Moment) -> Iterator[New]:
         """Add a violation whose requests have their ids on this rank. Yield what is new."""
         kind, pairs = classify(violated)
-        yield from self._add(kind, pairs, violated, rank)
+        yield from self._add(kind, pairs, violated, rank, moment)
         # The watcher sees the pages that a request starts with, but not those that it adds.
         if kind is FREED_UNDER_WRITE:
-            others = [pair for pair in rank.checks.generating if pair not in pairs]
+            others = [pair for pair in rank.holdings.generating if pair not in pairs]
             if others:
-                yield from self._add(PAGES_EXPOSED, others, violated, rank)
+                yield from self._add(PAGES_EXPOSED, others, violated, rank, moment)
 
-    def _add(self, kind: Kind, pairs: list[Pair], violated: Violated, rank: Rank) -> Iterator[New]:
+    def _add(
+        self, kind: Kind, pairs: list[Pair], violated: Violated, rank: Rank, moment: Moment
+    ) -> Iterator[New]:
         requests = [Request(rank.request_ids.get(pair), rank.name, pair) for pair in pairs]
         for request in [*requests] if requests else [None]:
             if self._is_new(kind, request, violated):
                 text = violated.evidence.plain(rank.request_ids, pulls=rank.header.pulls)
-                finding = self._by_kind.setdefault(kind, Finding(kind, violated, text))
+                first = Finding(kind, violated, text, moment, moment)
+                finding = self._by_kind.setdefault(kind, first)
                 finding.count += 1
+                finding.latest = moment
                 if request and len(finding.requests) < LISTED_MAX:
                     finding.requests.append(request)
-                yield New(kind, rank.name, request, text)
+                yield New(kind, rank.name, request, text, moment)
 
     def _is_new(self, kind: Kind, request: Request | None, violated: Violated) -> bool:
         # A repeated read shows on decode and, through the end of its lease, on prefill.
@@ -225,12 +242,11 @@ def classify(violated: Violated) -> tuple[Kind, list[Pair]]:
         case safety.StaleReadUsed():
             return STALE_READ, own
         case safety.WrongData(what=what):
-            return BY_MISREAD.get(what, UNLOADED), own
+            return BY_MISREAD.get(what, UNKNOWN), own
         case safety.RoomShared(second=second, first_attempt=attempt):
             return ROOM_SHARED, [(second[0], attempt), second]
         case safety.Resurrected():
             return ROOM_RECREATED, own
         case safety.LoopEnded():
             return LOOP_ENDED, own
-    title = "a rule was broken in a way that this report has no name for"
-    return Kind("other", violated.invariant, harm="likely", title=title), own
+    return UNKNOWN._replace(invariant=violated.invariant), own

@@ -7,9 +7,11 @@ gives a time of the owner that is certainly not too late.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 from kvpoll.engines.watch import recording
 from kvpoll.spec import trace
@@ -21,6 +23,9 @@ DRIFT: Final = 1e-3
 
 LEAD_AGE_S: Final = 120.0
 """A quick message improves the lead of later ones for this long."""
+
+WAITING_MAX: Final = 2048
+"""So many received offers of one owner wait for its end of them."""
 
 
 class Lead(NamedTuple):
@@ -42,20 +47,20 @@ NO_LEAD: Final = Lead(0.0, 0.0)
 
 
 class Activity(NamedTuple):
-    """A time in which a transfer is known to have run, on the clock of the peer that started it.
+    """A time in which a write is known to have run, on the clock of the peer that started it.
 
-    posted_t: when the whole transfer began. A long one has an activity in each batch of events.
+    A long one has an activity in each batch of events.
     """
 
-    posted_t: float
     begin_t: float
     end_t: float
 
 
 class Commit(NamedTuple):
-    """The peer has started to decode from what it has read."""
+    """The peer has started to decode from what it has read between these two times."""
 
-    t: float
+    begin_t: float
+    end_t: float
 
 
 class Party(Protocol):
@@ -63,9 +68,8 @@ class Party(Protocol):
 
     header: recording.Header
     name: str
-    complete_t: float
-    is_at_end: bool
-    loaded: int
+    t: float
+    since_t: float
     paired: int
 
     def add_of_peer(self, receipt: Receipt, offer: Offer, done: Activity | Commit) -> None:
@@ -79,6 +83,9 @@ class Transfer:
     since_t: when it last made progress.
     peers: the addresses of its prefill, or of the ranks to which it has offered its pages.
     receipts: the offers that it has received, by the address of their owner.
+    end: the first of "Success", "Failed" and "Absent" that it has reached, or "".
+    ended_t, cause, last_poll: when it did, why, and from which poll.
+    request: what ``ledger`` knows of it on all ranks.
     """
 
     rank: Party
@@ -89,57 +96,82 @@ class Transfer:
     peers: tuple[str, ...] = ()
     offer: Offer | None = None
     receipts: dict[str, Receipt] = field(default_factory=dict)
-    has_loaded: bool = False
     is_paired: bool = False
+    end: str = ""
+    ended_t: float = 0.0
+    cause: str | None = None
+    last_poll: str = ""
+    request: Any = None
+
+    @property
+    def has_loaded(self) -> bool:
+        """Whether decode has got this request's KV."""
+        return self.end == "Success" and self.role == "receiver"
 
     def paired(self) -> None:
         """Note that the other side's recording has this request too."""
-        if self.has_loaded and not self.is_paired:
-            self.rank.paired += 1
-        self.is_paired = True
+        if not self.is_paired:
+            self.is_paired = True
+            self.count_if_paired()
 
-    def loaded(self) -> None:
-        """Note that decode has got this request's KV."""
-        self.has_loaded = True
-        self.rank.loaded += 1
-        if self.is_paired:
+    def count_if_paired(self) -> None:
+        """Call this once when it is paired, and once when it ends."""
+        if self.is_paired and self.has_loaded and self.ended_t >= self.rank.since_t:
             self.rank.paired += 1
+
+
+@dataclass(eq=False)
+class SharedPages:
+    """A ``PageList`` of all ranks of a TP group. packed: empty until the rank that has it is read."""
+
+    packed: bytes = b""
 
 
 @dataclass(slots=True, eq=False)
 class Offer:
     """The owner's end.
 
-    pages, read_done_t: set when the owner's events are checked. The second is when the owner was
-        notified that its pages had been read.
+    listed, shared: the pages of its ``Reserved``, and its ``PageList`` if it has one.
+    read_done_t: when the owner was notified that its pages had been read.
     is_ambiguous: a later offer looks the same, so their transfers cannot be told apart.
-    is_late: one of its transfers was read only after its time had been checked.
     """
 
     transfer: Transfer
     incarnation: Incarnation
     sent_t: float
-    pages: tuple[int, ...] = ()
-    read_done_t: float | None = None
+    listed: tuple[int, ...]
+    shared: SharedPages | None = None
+    key: Key | None = None
+    released_t: float = math.inf
+    read_done_t: float = -math.inf
     is_ambiguous: bool = False
-    is_late: bool = False
+
+    @property
+    def pages(self) -> tuple[int, ...]:
+        """Its pages, as far as they are recorded. This unpacks them."""
+        return (self.shared and recording.unpack_pages(self.shared.packed)) or self.listed
 
 
 @dataclass(slots=True, eq=False)
 class Receipt:
-    """The peer's end. backlog: what it has done before the owner's end was read."""
+    """The peer's end.
+
+    backlog: what it has done before the owner's end was read.
+    read: its latest read of the pages.
+    """
 
     transfer: Transfer
     incarnation: Incarnation
     received_t: float
     offer: Offer | None = None
     lead: Lead = NO_LEAD
-    backlog: list[Activity | Commit] = field(default_factory=list)
+    backlog: tuple[Activity | Commit, ...] = ()
+    read: Commit | None = None
 
     def add(self, done: Activity | Commit) -> None:
         """Pass something that the peer has done with the pages on to their owner."""
         if self.offer is None:
-            self.backlog.append(done)
+            self.backlog += (done,)
         elif not self.offer.is_ambiguous:
             self.offer.transfer.rank.add_of_peer(self, self.offer, done)
 
@@ -162,7 +194,22 @@ class Offers:
         self.leads: dict[Party, dict[Party, Lead]] = {}
         # Each owner has its own tables, so that a busy one does not displace the others.
         self._sent: defaultdict[str, Recent[Key, Offer]] = defaultdict(Recent)
-        self._received: defaultdict[str, Recent[Key, list[Receipt]]] = defaultdict(Recent)
+        self._received: defaultdict[str, Recent[Key, list[Receipt]]] = defaultdict(
+            lambda: Recent(WAITING_MAX)
+        )
+        self._shared: WeakValueDictionary[int, SharedPages] = WeakValueDictionary()
+
+    def shared(self, listed: recording.PageList) -> SharedPages:
+        """Return the one object that all ranks have for this list."""
+        shared = self._shared.setdefault(listed.digest, SharedPages())
+        shared.packed = shared.packed or listed.packed
+        return shared
+
+    def forget(self, offer: Offer) -> None:
+        """Pair no more receipts with this offer."""
+        if offer.key is not None:
+            self._sent[offer.key.owner].pop(offer.key, None)
+        offer.transfer.offer = None  # This frees both without the garbage collector.
 
     def sent(self, offer: Offer, serial: int) -> None:
         """Add the owner's end. It is added once for each peer that it goes to."""
@@ -173,6 +220,7 @@ class Offers:
             earlier.is_ambiguous = True
             return
         sent.remember(key, offer)
+        offer.key = key
         for receipt in self._received[key.owner].pop(key, ()):
             self._pair(offer, receipt)
 
@@ -199,4 +247,4 @@ class Offers:
         receipt.transfer.paired()
         for done in receipt.backlog:
             receipt.add(done)
-        receipt.backlog.clear()
+        receipt.backlog = ()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final, Protocol
 
 from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks import monitors
+from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.files import Source
-from kvpoll.engines.watch.checks.monitors import Checks
+from kvpoll.engines.watch.checks.holdings import Holdings
 from kvpoll.engines.watch.checks.offers import (
     Activity,
     Commit,
@@ -16,11 +20,27 @@ from kvpoll.engines.watch.checks.offers import (
     Offer,
     Offers,
     Receipt,
+    SharedPages,
     Transfer,
 )
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import GONE, Recent
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import TERMINAL_POLLS
+
+KEPT: Final = 2048
+"""A rank remembers so many request ids, failed rooms and peers."""
+
+ENDS: Final = TERMINAL_POLLS | GONE
+
+
+class Fleet(Protocol):
+    """What a rank tells about its requests. ``ledger.Ledger`` describes the methods."""
+
+    def admitted(self, transfer: Transfer) -> None: ...
+    def ended(self, transfer: Transfer) -> None: ...
+    def prompted(self, rank: Rank, event: recording.Prompted) -> None: ...
 
 
 @dataclass(slots=True)
@@ -34,14 +54,21 @@ class Write:
 
 
 class Rank:
-    """One recorded process.
+    """One recorded process. Times are those of its own clock.
 
-    name: such as "P0/tp1".
-    t: the time of its latest event. complete_t: up to when its transfers have been passed on.
-    is_at_end: all that its files hold has been read.
-    loaded: how many requests have got their KV here. paired: those of them that a peer has too.
-    addressed: the peers that it has exchanged offers with.
-    open: its requests that have not been cleared. request_ids: those of its recent requests.
+    * name: such as "P0/tp1".
+    * first_t, t, next_t: the times of its first event, its latest, and the next unread one. The
+      last is infinite if all that its files hold has been read.
+    * since_t: nothing before it is reported.
+    * related, origin: the ranks that share requests with it, also through others, and its time 0
+      on their common clock.
+    * silent_s: for how long it is known to have recorded nothing.
+    * paired: how many requests have got their KV here, and are in a peer's recording too.
+    * seen: how often it has recorded a "success", a "write" and a "release".
+    * addressed, heard: by peer, when it last exchanged an offer, and when the peer was surely alive.
+    * needed: when a peer last had a request for it, after its recording had stopped.
+    * unregistered: the error with which it has given up registering, or "".
+    * open: its requests that have not been cleared. request_ids: those of its recent requests.
     """
 
     def __init__(
@@ -49,6 +76,7 @@ class Rank:
         source: Source,
         name: Callable[[Rank, str], str],
         offers: Offers,
+        fleet: Fleet,
         report: Callable[[Rank, trace.Violated], None],
     ) -> None:
         """name: returns the name of a rank with this role. report: gets each violation."""
@@ -56,69 +84,94 @@ class Rank:
         self.header = source.header
         self._name = name
         self._offers = offers
-        self.role: str = self.header.role
-        self.name = name(self, self.role)
-        self.checks = Checks(self, lambda violated: report(self, violated))
+        self._fleet = fleet
+        self._report = report
+        self._take_role(self.header.role)
+        self.holdings = Holdings(self, offers, self._report_on_pages)
+        self.first_t = math.inf
         self.t = 0.0
-        self.complete_t = 0.0
-        self.is_at_end = False
+        self.next_t = math.inf
+        self.since_t = -math.inf
+        self.related: list[Rank] = [self]
+        self.origin = self.header.started
+        self.silent_s = 0.0
         self.has_exited = False
         self.gaps = 0
+        self.gap_t = -math.inf
         self.failed_writes = 0
-        self.loaded = 0
         self.paired = 0
-        self.addressed: set[str] = set()
+        self.seen: Counter[str] = Counter()
+        self.addressed: Recent[str, float] = Recent(KEPT)
+        self.heard: Recent[str, float] = Recent(KEPT)
+        self.needed: Moment | None = None
+        self.unregistered = ""
         self.open: Recent[Pair, Transfer] = Recent()
         self.writes: dict[int, Write] = {}
-        self.request_ids: Recent[Pair, str] = Recent()
-        self._cleared: Recent[Pair, Transfer] = Recent()
-        self._events: Iterator[Any] | None = None
-        self._handlers: dict[type, Callable[[Any], None]] = {
-            trace.Admitted: self._admit,
-            trace.Stepped: self._step,
-            trace.Reserved: self._reserve,
-            trace.Sent: self._send,
-            trace.Delivered: self._receive,
-            trace.WritePosted: self._post,
-            trace.WriteSettled: self._settle,
-            trace.Committed: self._commit,
-            trace.Marked: self._mark,
-            trace.NodeStopped: self._exit,
-        }
+        self.request_ids: Recent[Pair, str] = Recent(KEPT)
+        self._cleared: Recent[Pair, Transfer] = Recent(KEPT)
+        self._shared: SharedPages | None = None
+        self._is_in_gap = False
+        self._events: Iterator[Any] = iter(())
+        self._next: Any = None
+        self._start_monitors()
+
+    def _take_role(self, role: str) -> None:
+        self.role = role
+        self.name = self._name(self, role)
+        parsed = NodeName.parse(self.name)
+        self.engine = parsed.engine
+        self.dp = parsed.dp
+
+    def _start_monitors(self) -> None:
+        self._stream = monitors.of_one_rank(self.header.pulls, lambda it: self._report(self, it))
+
+    def _report_on_pages(self, violated: trace.Violated, offers: list[Offer]) -> None:
+        for offer in offers:
+            if admitted := offer.transfer.admitted:
+                self.request_ids.remember(admitted.pair, admitted.rid)
+        self._report(self, violated)
 
     @property
-    def wall_t(self) -> float:
-        """About the wall clock of its latest event. It only keeps the ranks' reading in step."""
-        return self.header.started + self.t
+    def end(self) -> Moment:
+        """The end of what has been read."""
+        return Moment(self, self.t)
 
-    def read(self, until_wall_t: float, collect: Callable[[Rank, Any], None] | None) -> None:
-        """Read events until one is later than this, or the files end. Raises BadInput."""
-        if self._events is None:
-            self._events = self.source.events()
-        for event in self._events:
+    def look(self) -> None:
+        """Find out whether its files have grown. Raises BadInput."""
+        self._events = self.source.events()
+        self._next = next(self._events, None)
+        self.next_t = math.inf if self._next is None else self._next.t
+        self.first_t = min(self.first_t, self.next_t)
+
+    def read(self, until_t: float, collect: Callable[[Rank, Any], None] | None) -> None:
+        """Read the events up to this time. Raises BadInput."""
+        event = self._next
+        while event is not None and event.t <= until_t:
             self.t = event.t
-            if handler := self._handlers.get(type(event)):
-                handler(event)
-            self.checks.add_own(event)
-            if collect:
+            if collect and not isinstance(event, recording.Record):
                 collect(self, event)
-            if self.wall_t > until_wall_t:
-                return
-        self._events = None
-        self.is_at_end = True
+            _HANDLERS.get(type(event), Rank._check)(self, event)
+            event = next(self._events, None)
+        self._next = event
+        self.next_t = math.inf if event is None else event.t
 
     def add_of_peer(self, receipt: Receipt, offer: Offer, done: Activity | Commit) -> None:
         """Have checked what a peer has done with pages of this rank."""
-        self.checks.add_of_peer(receipt, offer, done)
+        self.holdings.add(receipt, offer, done)
+
+    def _check(self, event: Any) -> None:
+        if self._stream.wants(type(event)):
+            self._stream.emit(event._replace(node=self.name))
 
     def _admit(self, event: trace.Admitted) -> None:
         if self.role == "both":
-            self.role = "decode" if event.decode else "prefill"
-            self.name = self._name(self, self.role)
+            self._take_role("decode" if event.decode else "prefill")
         self.request_ids.remember(event.pair, event.rid)
         transfer = self._transfer(event.pair)
         transfer.admitted = event
+        transfer.role = "receiver" if event.decode else "sender"
         transfer.peers = event.prefill if event.decode else ()
+        self._fleet.admitted(transfer)
 
     def _transfer(self, pair: Pair) -> Transfer:
         transfer = self.open.get(pair)
@@ -128,24 +181,53 @@ class Rank:
         return transfer
 
     def _step(self, event: trace.Stepped) -> None:
+        poll = event.poll_after
         pair = event.incarnation.pair
-        if event.poll_after in GONE:
-            if cleared := self.open.pop(pair, None):
-                self._cleared.remember(pair, cleared)
-            return
         transfer = self._transfer(pair)
         transfer.role = event.role
-        transfer.poll = event.poll_after
-        transfer.since_t = event.t
-        if event.role == "receiver" and event.poll_after == "Success":
-            transfer.loaded()
+        if poll in ENDS and not transfer.end:
+            self._end(transfer, event)
+        if poll not in GONE:
+            transfer.poll = poll
+            transfer.since_t = event.t
+            self._check(event)
+            return
+        del self.open[pair]
+        # Only a room that has failed is ever used again, so nothing need remember the others.
+        if event.poll_before != "Success":
+            self._cleared.remember(pair, transfer)
+            self._check(event)
+        elif not self.writes:
+            transfer.receipts.clear()  # This frees both without the garbage collector.
+
+    def _end(self, transfer: Transfer, event: trace.Stepped) -> None:
+        transfer.end = event.poll_after
+        transfer.ended_t = event.t
+        transfer.cause = event.cause
+        transfer.last_poll = event.poll_before
+        if transfer.end == "Success" and (transfer.offer or transfer.receipts):
+            self.seen["success"] += 1
+        if transfer.has_loaded:
+            transfer.count_if_paired()
+            for peer in transfer.peers:
+                self.heard.remember(peer, event.t)
+        if transfer.admitted:
+            self._fleet.ended(transfer)
+
+    def _list(self, event: recording.PageList) -> None:
+        self._shared = self._offers.shared(event)
 
     def _reserve(self, event: trace.Reserved) -> None:
         transfer = self._transfer(event.incarnation.pair)
-        transfer.offer = Offer(transfer, event.incarnation, event.t)
+        transfer.offer = Offer(transfer, event.incarnation, event.t, event.pages, self._shared)
         transfer.since_t = event.t
         transfer.peers = ()
-        self.checks.add_offer(transfer.offer)
+        self._shared = None
+        self.holdings.reserve(transfer.offer)
+
+    def _release(self, event: trace.Released) -> None:
+        self.seen["release"] += 1
+        self.holdings.release(event.incarnation.pair, event.t)
 
     def _send(self, event: trace.Sent) -> None:
         transfer = self.open.get(event.incarnation.pair)
@@ -154,18 +236,24 @@ class Rank:
         self._offers.sent(transfer.offer, event.serial)
         if event.to != recording.ANYONE:
             transfer.peers += (event.to,)
-            self.addressed.add(event.to)
+            self.addressed.remember(event.to, event.t)
 
     def _receive(self, event: trace.Delivered) -> None:
+        if event.message == recording.READ_DONE:
+            self.holdings.read_done(event.incarnation.pair, event.t)
         transfer = self.open.get(event.incarnation.pair)
         if transfer is None or event.message != recording.OFFER:
             return
         receipt = Receipt(transfer, event.incarnation, event.t)
         transfer.receipts[event.sender] = receipt
         self._offers.received(receipt, Key(event.sender, event.incarnation.room, event.serial))
-        self.addressed.add(event.sender)
+        self.addressed.remember(event.sender, event.t)
+        # A lease comes through the router, and may outlive its owner.
+        if not self.header.pulls:
+            self.heard.remember(event.sender, event.t)
 
     def _post(self, event: trace.WritePosted) -> None:
+        self.seen["write"] += 1
         # A read is recorded as a write of its source.
         owner = event.node if self.header.pulls else event.target
         transfer = self.open.get(event.incarnation.pair)
@@ -176,30 +264,72 @@ class Rank:
             transfer.since_t = event.t
 
     def _settle(self, event: trace.WriteSettled) -> None:
-        if write := self.writes.pop(event.write, None):
+        write = self.writes.pop(event.write, None)
+        if write is None:
+            return
+        if self.header.pulls:
+            write.receipt.read = Commit(write.posted_t, event.t)
+        else:
             self._pass_on(write)
-            if not event.ok and not self.header.pulls:
-                self.failed_writes += 1
+            self.failed_writes += not event.ok and event.t >= self.since_t
 
     def _pass_on(self, write: Write) -> None:
-        write.receipt.add(Activity(write.posted_t, write.known_t, self.t))
+        write.receipt.add(Activity(write.known_t, self.t))
         write.known_t = self.t
 
     def _commit(self, event: trace.Committed) -> None:
         if transfer := self.open.get(event.incarnation.pair):
             for receipt in transfer.receipts.values():
-                receipt.add(Commit(event.t))
+                if receipt.read:
+                    receipt.add(receipt.read)
 
     def _mark(self, event: trace.Marked) -> None:
         if event.mark == recording.GAP:
-            self.gaps += 1
+            self.gaps += not self._is_in_gap
+            self.gap_t = event.t
+            self._is_in_gap = True
             self.open.clear()
             self._cleared.clear()
             self.writes.clear()
+            self._shared = None
+            self.holdings.gap()
+            self._start_monitors()
         elif event.mark == recording.ALIVE:
+            self._end_batch()
+
+    def _end_batch(self) -> None:
+        # The mark of a missing file has the time at which its gap begins, and this is its end.
+        if self._is_in_gap:
+            self._is_in_gap = False
+            self.gap_t = self.t
+            self.gaps -= self.t < self.since_t
+        if not self.header.pulls:
             for write in self.writes.values():
                 self._pass_on(write)
-            self.complete_t = event.t
+
+    def _prompt(self, event: recording.Prompted) -> None:
+        self._fleet.prompted(self, event)
+
+    def _give_up(self, event: recording.Unregistered) -> None:
+        self.unregistered = event.message
 
     def _exit(self, event: trace.NodeStopped) -> None:
         self.has_exited = True
+
+
+_HANDLERS: Final[dict[type, Callable[[Rank, Any], None]]] = {
+    trace.Admitted: Rank._admit,
+    trace.Stepped: Rank._step,
+    recording.PageList: Rank._list,
+    trace.Reserved: Rank._reserve,
+    trace.Released: Rank._release,
+    trace.Sent: Rank._send,
+    trace.Delivered: Rank._receive,
+    trace.WritePosted: Rank._post,
+    trace.WriteSettled: Rank._settle,
+    trace.Committed: Rank._commit,
+    trace.Marked: Rank._mark,
+    recording.Prompted: Rank._prompt,
+    recording.Unregistered: Rank._give_up,
+    trace.NodeStopped: Rank._exit,
+}

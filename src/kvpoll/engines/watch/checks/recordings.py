@@ -8,25 +8,23 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.engines.watch.checks import report
-from kvpoll.engines.watch.checks.files import Source, read_header, trace_paths
+from kvpoll.engines.watch.checks import clocks, report
+from kvpoll.engines.watch.checks.clocks import Moment
+from kvpoll.engines.watch.checks.files import Source, read_header, trace_names
 from kvpoll.engines.watch.checks.findings import Findings, New
+from kvpoll.engines.watch.checks.holes import holes_in
+from kvpoll.engines.watch.checks.ledger import Ledger
 from kvpoll.engines.watch.checks.offers import Offers, Party
+from kvpoll.engines.watch.checks.outcomes import Outcomes
 from kvpoll.engines.watch.checks.ranks import Rank
-from kvpoll.engines.watch.checks.waits import LISTED_AFTER_S, Silence, waits_of
+from kvpoll.engines.watch.checks.waits import silences_of, waits_of
 from kvpoll.spec.trace import Violated
 
-SLICE_S: Final = 30.0
+SLICE_S: Final = 2.0
 """The ranks are read in step, this much at a time, so that memory does not grow with the files."""
 
-SKEW_S: Final = 120.0
-"""Until two ranks have exchanged an offer, their wall clocks are assumed to be this close.
-
-A transfer that this makes late is reported as not checked.
-"""
-
 SETTLE_S: Final = 5.0
-"""While files grow, the newest events wait this long for those of the peers."""
+"""A late write is checked this long after it, when the other ranks' pages have been read."""
 
 TRANSIT_S: Final = 1e-6
 """On the common clock, the quickest message takes this long."""
@@ -40,6 +38,7 @@ class Recordings:
     * on_new: gets each request or violation that is added to a finding.
     * collect: gets every event with its rank, and every violation with the rank whose time it has.
     * progress: gets the bytes that have been read, and their total.
+    * since: what happened before this wall clock, in seconds since 1970, is not reported.
     """
 
     def __init__(
@@ -48,59 +47,93 @@ class Recordings:
         on_new: Callable[[New], None] = lambda new: None,
         collect: Callable[[Rank, Any], None] | None = None,
         progress: Callable[[float, float], None] = lambda done, whole: None,
+        since: float | None = None,
     ) -> None:
         self.ranks: list[Rank] = []
         self._inputs = inputs
         self._on_new = on_new
         self._collect = collect
         self._progress = progress
-        self._known_paths: set[Path] = set()
+        self._since = since
+        self._known_names: set[str] = set()
         self._sources: dict[tuple[str, str], Source] = {}
         self._offers = Offers()
         self._findings = Findings()
+        self._outcomes = Outcomes()
+        self._ledger = Ledger(self.ranks, self._outcomes.add)
         self._starts: Counter[tuple[str, str, str]] = Counter()
         self._engines: dict[str, dict[tuple[str, int], int]] = {}
-        # By rank: its time at the last look, and when, on the caller's clock, that last changed.
-        self._grew: dict[Rank, tuple[float, float]] = {}
+        # By rank: when, on the caller's clock, its files were found or last grew.
+        self._grew_s: dict[Rank, float] = {}
+        # The ranks whose files have grown since they were found.
+        self._followed: set[Rank] = set()
         self._now_s = 0.0
 
     def look(self, now_s: float) -> None:
         """Read what is new, and check what is old enough. now_s: any clock. Raises BadInput."""
         self._now_s = now_s
-        self._read(is_final=False)
+        self._read()
 
     def finish(self) -> report.Report:
         """Read and check all that is left. Raises BadInput."""
-        self._read(is_final=True)
+        self._read()
+        for rank in self.ranks:
+            rank.holdings.check(math.inf)
+        self._ledger.conclude(is_final=True)
         return self.report()
 
-    def _read(self, is_final: bool) -> None:
+    def _read(self) -> None:
         self._find_files()
-        size_bytes = sum(rank.source.size_bytes for rank in self.ranks)
+        read_bytes = sum(rank.source.read_bytes for rank in self.ranks)
+        size_bytes = read_bytes + sum(rank.source.unread_bytes for rank in self.ranks)
         for rank in self.ranks:
-            rank.is_at_end = False
-        while unread := [rank for rank in self.ranks if not rank.is_at_end]:
-            until_wall_t = min(rank.wall_t for rank in unread) + SLICE_S
-            for rank in unread:
-                if rank.wall_t <= until_wall_t:
-                    rank.read(until_wall_t, self._collect)
-                    if rank.t != self._grew.get(rank, (None,))[0]:
-                        self._grew[rank] = rank.t, self._now_s
-            self._check(is_final)
+            rank.look()
+            if rank.next_t < math.inf and rank in self._grew_s:
+                self._followed.add(rank)
+            if rank.next_t < math.inf or rank not in self._grew_s:
+                self._grew_s[rank] = self._now_s
+        unread = self.ranks
+        while True:
+            unread = [rank for rank in unread if rank.next_t < math.inf]
+            until = min((rank.origin + rank.next_t for rank in unread), default=0.0) + SLICE_S
+            # Reading may relate two ranks, which moves the origin of one.
+            for rank, until_t in [(rank, until - rank.origin) for rank in unread]:
+                if rank.next_t == rank.first_t <= until_t:
+                    self._ledger.add(rank)
+                rank.read(until_t, self._collect)
+            self._check()
             self._progress(sum(rank.source.read_bytes for rank in self.ranks), size_bytes)
+            if all(rank.next_t == math.inf for rank in unread):
+                return
 
     def _find_files(self) -> None:
-        paths = [path for path in trace_paths(self._inputs) if path not in self._known_paths]
-        found = [(header, path) for path in paths if (header := read_header(path))]
+        names = trace_names(self._inputs)
+        paths = [Path(name) for name in names if name not in self._known_names]
+        found = [(head, path) for path in paths if path.is_file() and (head := read_header(path))]
+        # A file whose first line has not been written yet is tried again.
+        unknown = {*map(str, paths)} - {str(path) for _, path in found}
+        self._known_names = {name for name in names if not unknown or str(Path(name)) not in unknown}
         # The names of the ranks follow this order.
         found.sort(key=lambda each: (each[0].server, each[0].started))
+        new = []
         for header, path in found:
-            self._known_paths.add(path)
             key = (header.node, header.instance)
             if key not in self._sources:
                 self._sources[key] = Source(header)
-                self.ranks.append(Rank(self._sources[key], self._name, self._offers, self._add))
-            self._sources[key].add(path, header.number)
+                parts = (self._name, self._offers, self._ledger, self._add)
+                new.append(Rank(self._sources[key], *parts))
+            self._sources[key].add(path, header)
+        if new:
+            self.ranks += new
+            clocks.relate_unread(new)
+            self._limit_period(new)
+
+    def _limit_period(self, ranks: list[Rank]) -> None:
+        """Go by the wall clock that is furthest ahead, so that a slow one hides nothing."""
+        if self._since is not None:
+            for rank in ranks:
+                ahead_s = max(other.header.started - other.origin for other in rank.related)
+                rank.since_t = self._since - ahead_s - rank.origin
 
     def _name(self, rank: Rank, role: str) -> str:
         """Return a name such as "P0/tp1". A server that has restarted gets the next number."""
@@ -112,27 +145,29 @@ class Recordings:
         engine = f"{letter}{engines.setdefault(start, len(engines))}"
         return f"{engine}/{header.position}" if header.position else engine
 
-    def _check(self, is_final: bool) -> None:
-        unread = [rank for rank in self.ranks if not rank.is_at_end]
-        read_wall_t = min((rank.wall_t for rank in unread), default=math.inf)
+    def _check(self) -> None:
+        self._measure_silences()
         for rank in self.ranks:
-            limits = [rank.t, read_wall_t - SKEW_S - rank.header.started]
-            for peer, lead in self._offers.leads.get(rank, {}).items():
-                if not peer.is_at_end:
-                    limits.append(lead.earliest(peer.complete_t) - SLICE_S)
-            if not is_final and self._idle_s(rank) < SETTLE_S:
-                limits.append(rank.t - SETTLE_S)
-            rank.checks.check(min(limits))
+            rank.holdings.check(rank.t - max(0.0, SETTLE_S - rank.silent_s))
+        self._ledger.conclude(is_final=False)
 
-    def _idle_s(self, rank: Rank) -> float:
-        """Return for how long a rank's files have not grown."""
-        _, grew_s = self._grew.get(rank, (0.0, self._now_s))
-        return self._now_s - grew_s
+    def _measure_silences(self) -> None:
+        """Compare each rank with those related to it, unless it has been seen to grow."""
+        idle_s = {rank: self._now_s - grew_s for rank, grew_s in self._grew_s.items()}
+        for related in {id(rank.related): rank.related for rank in self.ranks}.values():
+            begun = [rank for rank in related if rank.t >= rank.first_t] or related
+            now = max(rank.origin + rank.t + idle_s[rank] for rank in begun)
+            for rank in related:
+                is_followed = rank in self._followed
+                rank.silent_s = idle_s[rank] if is_followed else now - rank.origin - rank.t
 
     def _add(self, found_on: Rank, violated: Violated) -> None:
+        if violated.t < found_on.since_t:
+            return
         # A stale read is found in prefill's events, but is about a request of decode.
         rank = next((rank for rank in self.ranks if rank.name == violated.node), found_on)
-        for new in self._findings.add(violated, rank):
+        t = violated.t if rank is found_on else violated.t + found_on.origin - rank.origin
+        for new in self._findings.add(violated, rank, Moment(rank, t)):
             self._on_new(new)
         if self._collect:
             self._collect(found_on, violated)
@@ -147,7 +182,7 @@ class Recordings:
                 links[peer].append((owner, seconds))
         origins: dict[Party, float] = {}
         for first in self.ranks:
-            origins.setdefault(first, first.header.started)
+            origins.setdefault(first, first.origin)
             reached: list[Party] = [first]
             for rank in reached:
                 for other, seconds in links[rank]:
@@ -156,37 +191,23 @@ class Recordings:
                         reached.append(other)
         return origins
 
-    def _silences(self) -> list[Silence]:
-        origins = self.origins()
-        latest_t = max((origins[rank] + rank.t for rank in self.ranks), default=0.0)
-        silences = []
-        for rank in self.ranks:
-            for_s = max(latest_t - origins[rank] - rank.t, self._idle_s(rank))
-            if for_s >= LISTED_AFTER_S and not rank.has_exited:
-                silences.append(Silence(rank.name, for_s, self._successor(rank)))
-        return silences
-
-    def _successor(self, rank: Rank) -> str | None:
-        def place(each: Rank) -> tuple[str, str, str]:
-            return each.header.role, each.header.server, each.header.position
-
-        later = self.ranks[self.ranks.index(rank) + 1 :]
-        return next((other.name for other in later if place(other) == place(rank)), None)
-
     def report(self) -> report.Report:
         """Return what has been found so far."""
         ranks = self.ranks
-        moved = report.count_requests(ranks, lambda rank: rank.loaded)
-        paired = report.count_requests(ranks, lambda rank: rank.paired)
-        silences = self._silences()
+        silences = silences_of(ranks, self._followed)
+        waits = waits_of(ranks, silences)
+        current = [rank for rank in ranks if rank.t >= rank.since_t]
         return report.Report(
-            ranks={rank.name: rank.header for rank in ranks},
+            processes=list(ranks),
+            since=self._since,
+            requests=self._outcomes.totals,
+            counts=dict(self._outcomes.counts),
+            still_open=self._ledger.open_count,
+            paired=report.count_requests(ranks, lambda rank: rank.paired),
+            groups=list(self._outcomes.groups.values()),
+            outages=list(self._outcomes.outages),
             findings=self._findings.all,
-            waits=waits_of(ranks, silences),
-            silences=silences,
-            moved=moved,
-            paired=paired,
-            missing=list(report.missing_in(ranks, moved, paired)),
-            incomplete=list(report.incomplete_in(ranks, moved, paired)),
-            unchecked=list(dict.fromkeys(text for rank in ranks for text in rank.header.unchecked)),
+            waits=waits,
+            silences=[each for each in silences if each.rank in current or each.is_needed],
+            holes=holes_in(ranks, self._ledger.unmatched),
         )

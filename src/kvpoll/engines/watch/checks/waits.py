@@ -5,9 +5,10 @@ Overload and one long step look like a hang, so only the operator can tell them 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
+from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.offers import Transfer
 from kvpoll.engines.watch.checks.ranks import Rank
 
@@ -24,10 +25,25 @@ AWAITED_BY_SENDER: Final = {
 class Wait(NamedTuple):
     """The requests of one rank that wait for the same thing. ids: the longest wait is first."""
 
-    node: str
+    rank: Rank
     awaited: str
     ids: list[str]
     longest_s: float
+
+    @property
+    def node(self) -> str:
+        """The name of the rank."""
+        return self.rank.name
+
+    @property
+    def began(self) -> Moment:
+        """When the longest wait began."""
+        return Moment(self.rank, self.rank.t - self.longest_s)
+
+    def as_json(self) -> dict[str, Any]:
+        """Return it as a JSON object."""
+        fields = {"awaited": self.awaited, "ids": self.ids, "longest_s": self.longest_s}
+        return {**self.began.as_json(), **fields}
 
 
 class Silence(NamedTuple):
@@ -36,9 +52,51 @@ class Silence(NamedTuple):
     successor: the name of the process that has replaced it, if one has.
     """
 
-    node: str
+    rank: Rank
     for_s: float
     successor: str | None
+
+    @property
+    def node(self) -> str:
+        """The name of the rank."""
+        return self.rank.name
+
+    @property
+    def needed(self) -> Moment | None:
+        """When it last had a request that it could not finish. None if it was retired."""
+        has_requests = any(each.admitted and not each.end for each in self.rank.open.values())
+        return self.rank.needed or (self.rank.end if has_requests else None)
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether that was in the reported period."""
+        return self.needed is not None and self.needed.t >= self.needed.rank.since_t
+
+    def as_json(self) -> dict[str, Any]:
+        """Return it as a JSON object."""
+        return {**self.rank.end.as_json(), "for_s": self.for_s, "successor": self.successor}
+
+
+def silences_of(ranks: Sequence[Rank], followed: Collection[Rank]) -> list[Silence]:
+    """Return the silent ranks. followed: those whose files have been seen to grow."""
+    # Ranks that share no request can be compared only by their wall clocks.
+    now_s = max((rank.end.wall_s + rank.silent_s for rank in ranks), default=0.0)
+    groups = {id(rank.related): rank.related for rank in ranks}
+    behind_s = {
+        key: now_s - max(rank.end.wall_s + rank.silent_s for rank in related)
+        for key, related in groups.items()
+    }
+    silences = []
+    for index, rank in enumerate(ranks):
+        for_s = rank.silent_s + (0.0 if rank in followed else behind_s[id(rank.related)])
+        if for_s >= LISTED_AFTER_S and not rank.has_exited:
+            later = (other.name for other in ranks[index + 1 :] if _place(other) == _place(rank))
+            silences.append(Silence(rank, for_s, next(later, None)))
+    return silences
+
+
+def _place(rank: Rank) -> tuple[str, str, str]:
+    return rank.header.role, rank.header.server, rank.header.position
 
 
 def waits_of(ranks: Sequence[Rank], silences: Sequence[Silence]) -> list[Wait]:
@@ -52,11 +110,12 @@ def waits_of(ranks: Sequence[Rank], silences: Sequence[Silence]) -> list[Wait]:
         grouped: dict[str, list[tuple[float, str]]] = {}
         for transfer, awaited in _long_waits(rank, peers):
             assert transfer.admitted is not None
+            peers.note_needed(transfer.peers, rank.end)
             grouped.setdefault(awaited, []).append((transfer.since_t, transfer.admitted.rid))
         for awaited, waiting in grouped.items():
             waiting.sort()
             ids = [request_id for _, request_id in waiting]
-            waits.append(Wait(rank.name, awaited, ids, rank.t - waiting[0][0]))
+            waits.append(Wait(rank, awaited, ids, rank.t - waiting[0][0]))
     return waits
 
 
@@ -70,6 +129,11 @@ class _Peers:
             rank: {room for (room, _), transfer in rank.open.items() if transfer.admitted}
             for rank in by_address.values()
         }
+
+    def note_needed(self, addresses: Sequence[str], moment: Moment) -> None:
+        for rank in map(self._by_address.get, addresses):
+            if rank and rank.name in self._silent:
+                rank.needed = moment
 
     def named(self, addresses: Sequence[str], room: int) -> str:
         return ", ".join(self._named(address, room) for address in addresses)

@@ -15,6 +15,9 @@ from kvpoll.spec.vocabulary import Incarnation
 TEXT_CHARACTERS_MAX: Final = 256
 """A client chooses its request id, so a longer one is cut."""
 
+CAUSE_CHARACTERS_MAX: Final = 640
+"""A refused connection is named only at the end of a message of about 400 characters."""
+
 ABSENT: Final = "Absent"
 NO_LEASE: Final = "Unreserved"
 """A stock engine has no lease machine, so each step has this state."""
@@ -22,11 +25,12 @@ NO_LEASE: Final = "Unreserved"
 
 @dataclass(slots=True)
 class Transfer:
-    """One use of a room on this rank."""
+    """One use of a room on this rank. prefill: the address that a receiver was given."""
 
     incarnation: Incarnation
     role: Literal["sender", "receiver"]
     poll: str = ABSENT
+    prefill: str = ""
 
 
 class Events:
@@ -35,7 +39,7 @@ class Events:
     def __init__(self, node: str) -> None:
         self.node = node
         self.t = 0.0
-        self._events: list[trace.Event] = []
+        self._events: list[trace.Event | recording.Record] = []
         self._attempts: Recent[int, int] = Recent()
         self._write_numbers = itertools.count(1)
         self.forget()
@@ -48,7 +52,7 @@ class Events:
         if t > self.t:
             self.t = t
 
-    def take(self) -> list[trace.Event]:
+    def take(self) -> list[trace.Event | recording.Record]:
         """Return the events since the last call."""
         events = self._events
         self._events = []
@@ -63,20 +67,19 @@ class Events:
         self._events.append(trace.Marked(self.t, self.node, recording.GAP))
         self.forget()
 
-    def stopped(self, is_exit: bool) -> None:
-        """End the recording, because the process exits or else the watcher has failed."""
-        if is_exit:
-            self._events.append(trace.NodeStopped(self.t, self.node, 0))
-        else:
-            self.gap()
+    def stopped(self) -> None:
+        """End the recording."""
+        self._events.append(trace.NodeStopped(self.t, self.node, 0))
 
     def _next_incarnation(self, room: int) -> Incarnation:
         attempt = self._attempts.get(room, -1) + 1
         self._attempts.remember(room, attempt)
         return Incarnation(room, attempt, 0)
 
-    def _open(self, transfer: Transfer, request_id: str, prefill: str, poll: str) -> None:
-        """prefill: the address that a receiver was given."""
+    def _open(
+        self, transfer: Transfer, request_id: str, prefill: str, poll: str, cause: str | None = None
+    ) -> None:
+        transfer.prefill = prefill
         is_sender = transfer.role == "sender"
         admitted = trace.Admitted(
             self.t,
@@ -87,7 +90,7 @@ class Events:
             () if is_sender else (self.node,),
         )
         self._events.append(admitted)
-        self._step(transfer, OPENING, poll)
+        self._step(transfer, OPENING, poll, cause)
 
     def _step(self, transfer: Transfer, fact: str, poll: str, cause: str | None = None) -> None:
         if poll == transfer.poll:

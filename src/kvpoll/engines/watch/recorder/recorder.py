@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import logging
 import os
+import re
 import secrets
 import socket
 import threading
@@ -28,6 +29,9 @@ FLUSH_S: Final = 1.0
 EXIT_S: Final = 0.5
 """The longest that the last write delays the exit of a process."""
 
+QUIET_S: Final = 60.0
+"""An error is logged only if there has been none for this long."""
+
 QUEUE_BYTES_MAX: Final = 16 << 20
 ROW_BYTES: Final = 256
 """About the memory of one observation without pages."""
@@ -38,12 +42,14 @@ Note = Callable[..., None]
 class Recorder:
     """The recording of one rank. It writes nothing before ``start``.
 
-    is_on: false after any error. Observers then do nothing more.
-    after_flush: called in the recorder's thread after each write.
+    An error never ends it: what is lost becomes a gap, and the next write is tried as usual.
+
+    has_failed: there has been an error.
+    after_flush: called in the recorder's thread after each attempt to write.
     """
 
     def __init__(self, header: Header, events: Events, log: logging.Logger) -> None:
-        self.is_on = True
+        self.has_failed = False
         self.after_flush: Callable[[], None] | None = None
         self._events = events
         self._log = log
@@ -60,12 +66,19 @@ class Recorder:
         self._queued_bytes = 0
         self._has_dropped = False
         self._is_ending = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._error_s: float | None = None
 
     def start(self) -> None:
         """Start the thread that writes."""
         thread = threading.Thread(target=self._write_until_end, name="kvpoll-watch", daemon=True)
         thread.start()
-        atexit.register(self._end, thread)
+        self._thread = thread
+        header = self.files.header
+        is_first_rank = not re.search("[1-9]", header.position) and header.role != "bootstrap"
+        if is_first_rank and header.untested_warning:
+            self._log.warning("%s", header.untested_warning)
+        atexit.register(self.close)
 
     def add(self, method: Note, *arguments: object, size_bytes: int = 0) -> None:
         """Queue a call of a method of the rank's ``Events``. Never waits."""
@@ -77,7 +90,20 @@ class Recorder:
             self._rows.append((time.monotonic(), method, arguments))
 
     def flush(self) -> None:
-        """Translate and write what has been queued. Raises OSError."""
+        """Translate and write what has been queued."""
+        try:
+            self._translate()
+            self.files.write(self._events.take())
+        except Exception as error:
+            self._log_error(error)
+            self._events.take()
+            self._events.gap()
+        if self.after_flush:
+            # The recording has the same disk, and reports its errors.
+            with contextlib.suppress(OSError):
+                self.after_flush()
+
+    def _translate(self) -> None:
         events = self._events
         has_dropped = self._has_dropped
         now_s = time.monotonic()
@@ -87,43 +113,45 @@ class Recorder:
         for _ in range(len(self._rows)):
             row_s, method, arguments = next_row()
             events.advance(row_s - origin_s)
-            method(events, *arguments)
-        events.advance(now_s - self._origin_s)
+            try:
+                method(events, *arguments)
+            except Exception as error:
+                self._log_error(error)
+                events.gap()
+        events.advance(now_s - origin_s)
         if has_dropped:
             events.gap()
             self._has_dropped = False
         events.alive()
-        self.files.write(events.take())
-        if self.after_flush:
-            self.after_flush()
 
     def fail(self, error: Exception) -> None:
-        """Turn the watcher off. Only the first error is logged."""
-        if self.is_on:
-            self.is_on = False
-            log_failure(self._log, error)
+        """Note that an error has cost an observation."""
+        self._has_dropped = True
+        self._log_error(error)
+
+    def _log_error(self, error: Exception) -> None:
+        now_s = time.monotonic()
+        if self._error_s is None or now_s > self._error_s + QUIET_S:
+            text = "kvpoll watch loses events until this ends, and the server goes on: %s"
+            self._log.warning(text, _cause_and_remedy(error))
+        self._error_s = now_s
+        self.has_failed = True
 
     def close(self) -> None:
         """End the recording after one more write."""
         self._is_ending.set()
+        if self._thread is not None:
+            self._thread.join(EXIT_S)
 
     def _write_until_end(self) -> None:
-        try:
+        self.flush()
+        while not self._is_ending.is_set():
+            self._is_ending.wait(FLUSH_S)
             self.flush()
-            while self.is_on and not self._is_ending.is_set():
-                self._is_ending.wait(FLUSH_S)
-                self.flush()
-            self._events.stopped(is_exit=self.is_on)
+        self._events.stopped()
+        with contextlib.suppress(OSError):
             self.files.write(self._events.take())
-        except Exception as error:
-            self.fail(error)
-        self.is_on = False
-        self._rows.clear()
         self.files.close()
-
-    def _end(self, thread: threading.Thread) -> None:
-        self.close()
-        thread.join(EXIT_S)
 
 
 class Observer(Protocol):
@@ -150,7 +178,7 @@ def observing(
     # This runs with cold caches, where each further call would cost about a microsecond.
     def hook(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
         observer = find()
-        if observer is None or not observer.recorder.is_on:
+        if observer is None:
             return original(*args, **kwargs)
         if before:
             try:
@@ -174,7 +202,7 @@ def observing(
 
 
 def call_note(note: Note, observer: Observer, *arguments: object) -> None:
-    """Call a method of an observer. An error turns the watcher off."""
+    """Call a method of an observer. An error leaves a gap."""
     try:
         note(observer, *arguments)
     except Exception as error:
@@ -187,20 +215,16 @@ def setting_up(log: logging.Logger) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        log_failure(log, error)
+        log.warning("kvpoll watch is off, and the server goes on: %s", _cause_and_remedy(error))
 
 
-def log_failure(log: logging.Logger, error: Exception) -> None:
-    """Log the one line with which the watcher turns itself off."""
+def _cause_and_remedy(error: Exception) -> str:
     cause = " ".join(f"{type(error).__name__}: {error}".split())
     if isinstance(error, OSError):
-        remedy = f"give {VARIABLE} a writable folder with free space"
-    elif isinstance(error, NotWatchable):
-        cause = str(error)
-        remedy = f"unset {VARIABLE} for this server"
-    else:
-        remedy = "this release of the engine may need a newer kvpoll"
-    log.warning("kvpoll watch is off, and the server goes on: %s; %s", cause, remedy)
+        return f"{cause}; give {VARIABLE} a writable folder with free space"
+    if isinstance(error, NotWatchable):
+        return f"{error}; unset {VARIABLE} for this server"
+    return f"{cause}; this release of the engine may need a newer kvpoll"
 
 
 class NotWatchable(Exception):

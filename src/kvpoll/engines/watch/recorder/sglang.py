@@ -30,6 +30,7 @@ from kvpoll.engines.watch.recorder.recorder import (
 )
 from kvpoll.engines.watch.recorder.sglang_events import SglangEvents, Target
 from kvpoll.engines.watch.recording import Header
+from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 logger = logging.getLogger(__name__)
@@ -42,6 +43,13 @@ BACKENDS: Final = {"mooncake": "Mooncake", "nixl": "NIXL"}
 FAKE_BACKEND: Final = f"{hooks.PACKAGE}.disaggregation.fake.conn"
 COMPLETE_RESULTS: Final = (0, (True, False))
 """What a method of ``hooks.WAIT_FOR_WRITE`` returns after a success, in each backend."""
+
+BACKEND_LOGGER: Final = f"{hooks.PACKAGE}.disaggregation.common.conn"
+REGISTERING: Final = ("register_to_bootstrap", "_register_topology_row")
+LOOKING_UP: Final = hooks.LOOK_UP_PREFILL.rpartition(".")[2]
+
+LAST_ERRORS: Final[dict[str, str]] = {}
+"""By function of the backend: its last error. SGLang only logs why those above have failed."""
 
 UNCHECKED: Final = (
     "the contents of KV pages",
@@ -66,10 +74,17 @@ def _install(backend: str) -> None:
         for name in points:
             resolve_name(f"{hooks.PACKAGE}.{name}")
         hooks.install_on_top(points)
+        logging.getLogger(BACKEND_LOGGER).addFilter(_keep_error)
         # This comes last, so that the other hooks stay idle if one of them could not be applied.
         hooks.install_on_top({hooks.CREATE_MANAGER: functools.partial(_create_manager, backend)})
         hook = functools.partial(_thread_has_raised, threading.excepthook)
         hooks.PATCHES.replace(threading, hooks.THREAD_ERRORS, hook)
+
+
+def _keep_error(record: logging.LogRecord) -> bool:
+    if record.levelno >= logging.ERROR and record.funcName in (*REGISTERING, LOOKING_UP):
+        LAST_ERRORS[record.funcName] = str(record.msg)
+    return True
 
 
 def _points(backend: str) -> dict[str, hooks.Hook]:
@@ -77,6 +92,7 @@ def _points(backend: str) -> dict[str, hooks.Hook]:
     points: dict[str, hooks.Hook] = {
         hooks.CREATE_SENDER: point(after=Rank.sender_created),
         hooks.CREATE_RECEIVER: point(after=Rank.receiver_created),
+        hooks.LOOK_UP_PREFILL: point(after=Rank.looked_up),
         hooks.SEND_METADATA[backend]: point(before=Rank.publishes),
         hooks.RELEASE_KV: point(before=Rank.releases),
         hooks.TAKE_CHUNK: point(after=Rank.took_chunk),
@@ -111,8 +127,15 @@ class Rank:
             position=_position(manager),
             unchecked=UNCHECKED,
         )
-        events = SglangEvents(header.node, "sender" if self._is_prefill else "receiver")
+        # With decode context parallelism, the ranks of a TP group may have different pages.
+        is_shared = getattr(manager, "dcp_size", 1) == 1
+        share = (manager.attn_tp_rank, manager.attn_tp_size) if is_shared else (0, 1)
+        events = SglangEvents(header.node, "sender" if self._is_prefill else "receiver", share)
         self.recorder = Recorder(header, events, logger)
+        self._failing_lookups: Recent[str, None] = Recent()
+        for function in REGISTERING:
+            if message := LAST_ERRORS.pop(function, None):
+                self.recorder.add(SglangEvents.unregistered, message)
         table = statuses.observed(manager.request_status, self._status_changes)
         hooks.PATCHES.replace(manager, hooks.STATUS_TABLE, table)
 
@@ -131,12 +154,23 @@ class Rank:
         poll = self._manager.request_status.get(room)
         # Warm-up requests and health checks get a fake transfer.
         if poll is not None and type(transfer).__module__ != FAKE_BACKEND:
-            self.recorder.add(SglangEvents.opened, room, poll, id(req), req.rid, bootstrap)
+            cause = self._manager.failure_records.get(room) if poll == FAILED else None
+            self.recorder.add(SglangEvents.opened, room, poll, id(req), req.rid, bootstrap, cause)
+
+    def looked_up(self, is_known: bool, manager: Any, bootstrap_addr: str) -> None:
+        if not is_known:
+            self._failing_lookups.remember(bootstrap_addr, None)
+            error = LAST_ERRORS.pop(LOOKING_UP, "")
+            message = f"Could not fetch prefill parallel info from {bootstrap_addr}: {error}"
+            self.recorder.add(SglangEvents.looked_up, bootstrap_addr, message)
+        elif bootstrap_addr in self._failing_lookups:
+            del self._failing_lookups[bootstrap_addr]
+            self.recorder.add(SglangEvents.looked_up, bootstrap_addr, None)
 
     def _status_changes(self, room: int, poll: int | None) -> None:
         recorder = self.recorder
         # A new room is recorded together with its request.
-        if poll == BOOTSTRAPPING or not recorder.is_on:
+        if poll == BOOTSTRAPPING:
             return
         try:
             if poll is None:
@@ -220,7 +254,7 @@ def _create_manager(
 
 
 def _thread_has_raised(earlier: Callable[..., object], raised: threading.ExceptHookArgs) -> None:
-    if Rank.here is not None and Rank.here.recorder.is_on:
+    if Rank.here is not None:
         call_note(Rank.thread_has_raised, Rank.here, raised)
     earlier(raised)
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.recorder.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
+from kvpoll.engines.watch.recorder.events import ABSENT, CAUSE_CHARACTERS_MAX, Events, Transfer
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import REMEMBERED, Recent
 from kvpoll.spec.vocabulary import POLL_NAMES, POLL_NUMBERS
@@ -21,6 +22,9 @@ CONFIRM_S: Final = 10.0
 Pages that arrive for a cleared room may be those of a retry, whose request then follows. A loop
 may end because its process is about to exit.
 """
+
+PLAIN_PAGES_MAX: Final = 256
+"""More pages of one request are recorded as a ``PageList``."""
 
 Target = tuple[str, int, int]
 """The host and port of a decode rank, and the aux row that it has offered with its pages."""
@@ -39,10 +43,16 @@ class Room:
 
 
 class SglangEvents(Events):
-    """Follows the rooms, pages and writes of one rank. A ``key`` identifies a request."""
+    """Follows the rooms, pages and writes of one rank. A ``key`` identifies a request.
 
-    def __init__(self, node: str, role: Literal["sender", "receiver"]) -> None:
+    share: this rank's index among those that offer the same pages, and their number.
+    """
+
+    def __init__(
+        self, node: str, role: Literal["sender", "receiver"], share: tuple[int, int] = (0, 1)
+    ) -> None:
         self._role = role
+        self._share = share
         self._ended_loops: deque[trace.LoopStopped] = deque(maxlen=REMEMBERED)
         super().__init__(node)
 
@@ -50,6 +60,8 @@ class SglangEvents(Events):
         self._rooms: Recent[int, Room] = Recent()
         self._by_key: Recent[int, Transfer] = Recent()
         self._holding: Recent[int, Transfer] = Recent()
+        # By bootstrap server: the error of the last lookup, while they fail.
+        self._lookup_errors: Recent[str, str] = Recent()
         # By room: the transfer that prefill has cleared before decode's pages arrived.
         self._cleared_early: Recent[int, Transfer] = Recent()
         # When a room was created again, its new transfer, and the cleared one.
@@ -58,7 +70,15 @@ class SglangEvents(Events):
         self._sending: dict[int, Room | None] = {}
         self._writes: dict[int, list[int]] = {}
 
-    def opened(self, number: int, poll: int, key: int, request_id: str, bootstrap: str) -> None:
+    def opened(
+        self,
+        number: int,
+        poll: int,
+        key: int,
+        request_id: str,
+        bootstrap: str,
+        cause: str | None = None,
+    ) -> None:
         """The scheduler has made a sender or a receiver, after which the room has this poll."""
         room = self._rooms.get(number)
         if room is None:
@@ -74,15 +94,30 @@ class SglangEvents(Events):
         name = POLL_NAMES[poll]
         if name == "Bootstrapping" and room.targets:
             name = "WaitingForInput"
-        self._open(transfer, request_id, bootstrap, name)
+        self._open(transfer, request_id, bootstrap, name, cause and cause[:CAUSE_CHARACTERS_MAX])
 
     def stored(self, number: int, poll: int, cause: str | None) -> None:
         """The status table has a new poll for a room."""
         room = self._rooms.get(number)
-        cause = cause and cause[:TEXT_CHARACTERS_MAX]
+        name = POLL_NAMES[poll]
         for transfer in room.transfers if room else ():
-            if transfer.poll != ANNOUNCED:
-                self._step(transfer, "StatusStored", POLL_NAMES[poll], cause)
+            if transfer.poll == ANNOUNCED:
+                continue
+            # SGLang ends a request whose lookups have failed as if its client had aborted it.
+            if name == "Failed" and transfer.poll == "Bootstrapping":
+                cause = self._lookup_errors.get(transfer.prefill, cause)
+            self._step(transfer, "StatusStored", name, cause and cause[:CAUSE_CHARACTERS_MAX])
+
+    def looked_up(self, bootstrap: str, error: str | None) -> None:
+        """Decode has asked a bootstrap server for prefill's topology."""
+        if error is None:
+            self._lookup_errors.pop(bootstrap, None)
+        else:
+            self._lookup_errors.remember(bootstrap, error)
+
+    def unregistered(self, message: str) -> None:
+        """Prefill has given up registering."""
+        self._events.append(recording.Unregistered(self.t, self.node, message))
 
     def addressed(self, number: int, targets: Sequence[Target]) -> None:
         """Prefill's room goes to WaitingForInput, because it has the pages of these ranks."""
@@ -121,8 +156,18 @@ class SglangEvents(Events):
         if transfer is None:
             return
         self._holding.remember(key, transfer)
+        if pages is not None and len(pages) > PLAIN_PAGES_MAX:
+            self._list(pages)
+            pages = pages[:1]
         numbers = () if pages is None else tuple(pages.tolist())
         self._offer(transfer, numbers, [f"{host}:{port}" for host, port in peers], row)
+
+    def _list(self, pages: Any) -> None:
+        checksum = zlib.crc32(pages)
+        index, count = self._share
+        packed = recording.pack_pages(pages) if checksum % count == index else b""
+        digest = int(pages[0]) << 32 | checksum
+        self._events.append(recording.PageList(self.t, self.node, digest, packed))
 
     def released(self, key: int) -> None:
         """The scheduler returns the pages of a request."""

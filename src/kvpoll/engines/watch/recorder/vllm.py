@@ -36,6 +36,18 @@ TWO_PROMPTS: Final = Unloaded(
 RACING_REPORTS: Final = 1
 """A read that ends at most so many reports after another may have ended before the lease did."""
 
+READ_ERRORS: Final = {
+    "num_failed_handshakes": recording.HANDSHAKE_FAILED,
+    "num_declined_expired_reads": recording.READ_DECLINED,
+    "num_failed_transfers": recording.READ_FAILED,
+}
+"""The workers' statistics that tell why a read has failed. They name no request."""
+
+READ_ERROR_S: Final = 5.0
+"""Such a count explains the reads that are reported as failed within this time."""
+
+DIGESTED_TOKENS: Final = 16
+
 Lease = tuple[str, str, str]
 """The engine that holds a lease, its request there, and its first deadline."""
 
@@ -53,13 +65,15 @@ def install() -> None:
 def _create_metrics(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
     result = original(*args, **kwargs)
     with setting_up(logger):
-        vllm_metrics.export()
+        _, config, _, labels_by_engine = (*args, *kwargs.values())
+        vllm_metrics.export(config, list(labels_by_engine))
     return result
 
 
 def _create_scheduler(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
     result = original(*args, **kwargs)
     with setting_up(logger):
+        vllm_metrics.remove_predecessor(args[0].vllm_config)
         watcher = Watcher(args[0])
         watcher.recorder.start()
         logger.info("kvpoll watch records this engine in %s", watcher.recorder.files.folder)
@@ -129,21 +143,40 @@ class Watcher:
         self._reports = 0
         # The reads that were planned since the workers' last report.
         self._just_planned: list[Load] = []
-        header = self._header(scheduler.vllm_config)
-        self.recorder = Recorder(header, VllmEvents(header.node), logger)
-        self._counts = vllm_metrics.Counts(self.recorder.files)
-        self.recorder.after_flush = self._counts.write
+        # The requests that a failed read has ended since then.
+        self._failed: list[str] = []
+        self._read_error = (recording.READ_FAILED, 0.0)
+        self._config = scheduler.vllm_config
+        self._create_recorder()
         points = {
             "on_new_request": observing(self._self, after=Watcher.arrived),
             "update_state_after_alloc": observing(self._self, after=Watcher.allocated),
             "update_connector_output": observing(self._self, before=Watcher.reported),
             "request_finished": observing(self._self, after=Watcher.finished),
         }
+        if hasattr(self._observed, "checkpoint_restore"):
+            points["checkpoint_prepare"] = observing(self._self, after=Watcher.suspended)
+            points["checkpoint_restore"] = observing(self._self, after=Watcher.restored)
         for name, hook in points.items():
             PATCHES.around(self._observed, f"{OBSERVED}.{name}", hook)
 
     def _self(self) -> Watcher:
         return self
+
+    def _create_recorder(self) -> None:
+        header = self._header(self._config)
+        self.recorder = Recorder(header, VllmEvents(header.node), logger)
+        self._counts = vllm_metrics.Counts(self._config, header)
+        self.recorder.after_flush = self._counts.write
+
+    def suspended(self, _: None) -> None:
+        # Several copies of a checkpoint may be restored, and they must not share a file.
+        self.recorder.close()
+
+    def restored(self, _: None) -> None:
+        self.recorder.close()
+        self._create_recorder()
+        self.recorder.start()
 
     def _header(self, config: Any) -> recording.Header:
         parallel = config.parallel_config
@@ -154,18 +187,25 @@ class Watcher:
             engine=f"vLLM {releases.version()}",
             connector="NixlConnector",
             pulls=True,
-            server=vllm_metrics.server_name(),
+            server=vllm_metrics.server_name(config),
             position=f"dp{parallel.data_parallel_index}" if has_dp else "",
             unchecked=(*UNCHECKED, *self.blocks.unchecked),
         )
 
     def arrived(self, _: None, request: Any) -> None:
         params = request.kv_transfer_params
-        # When a client leaves, vLLM sends a copy of its request only to end the lease.
-        if not params or not params.get("remote_block_ids") or request.abort_immediately:
+        if not params or not params.get("remote_block_ids"):
+            if request.max_tokens > 1 and _lacks_parameters(request):
+                digests = _digests(request.prompt_token_ids, is_shortened=True)
+                self.recorder.add(VllmEvents.unpaired, request.request_id, "decode", digests)
             return
         engine = str(params.get("remote_engine_id"))
         remote_id = str(params.get("remote_request_id"))
+        self.recorder.add(VllmEvents.arrived, request.request_id, engine, remote_id)
+        # When a client leaves, vLLM sends a copy of its request only to end the lease.
+        if request.abort_immediately:
+            self.recorder.add(VllmEvents.ended, request.request_id, recording.ABORTED)
+            return
         lease = (engine, remote_id, str(params.get("remote_blocks_expiry_time")))
         load = Load(request, lease)
         self._loads.remember(request.request_id, load)
@@ -175,7 +215,6 @@ class Watcher:
         elif first.request.prompt_token_ids != request.prompt_token_ids:
             # The lease holds one of the two prompts, and decode cannot know which.
             first.misuse = load.misuse = TWO_PROMPTS
-        self.recorder.add(VllmEvents.arrived, request.request_id, engine, remote_id)
 
     def allocated(self, _: None, request: Any, blocks: Any, num_external_tokens: int) -> None:
         """vLLM allocates once before the read, and once more for the first step."""
@@ -194,7 +233,7 @@ class Watcher:
             return
         self._forget(load)
         if load.filled is None or not load.is_loaded or not request.num_computed_tokens:
-            self.recorder.add(VllmEvents.ended, request_id)
+            self.recorder.add(VllmEvents.ended, request_id, recording.NEEDED_NO_KV)
             return
         self._conclude(request_id, load.misuse or self.blocks.unloaded(request, load.filled))
 
@@ -215,11 +254,23 @@ class Watcher:
 
     def reported(self, output: Any) -> None:
         self._reports += 1
+        if output.kv_connector_stats is not None:
+            self._note_read_errors(output.kv_connector_stats)
         if output.finished_recving:
             self._end_reads(output)
         if output.finished_sending:
             self._end_leases(output)
+        while self._failed:
+            request_id = self._failed.pop()
+            self._fail(request_id)
+            self.recorder.add(VllmEvents.ended, request_id)
         self._just_planned.clear()
+
+    def _note_read_errors(self, stats: Any) -> None:
+        for key, cause in READ_ERRORS.items():
+            if _count(stats, key):
+                self._read_error = (cause, time.monotonic())
+                return
 
     def _end_reads(self, output: Any) -> None:
         for request_id in output.finished_recving:
@@ -229,7 +280,15 @@ class Watcher:
             load.is_loaded = not _has_failed(request_id, load, output)
             if load.is_loaded:
                 self._spend_lease(load)
-            self.recorder.add(VllmEvents.read, request_id, load.is_loaded)
+                self.recorder.add(VllmEvents.read, request_id, True)
+            else:
+                self._fail(request_id)
+
+    def _fail(self, request_id: str) -> None:
+        cause, noted_s = self._read_error
+        if time.monotonic() > noted_s + READ_ERROR_S:
+            cause = recording.READ_FAILED
+        self.recorder.add(VllmEvents.read, request_id, False, cause)
 
     def _spend_lease(self, load: Load) -> None:
         """Note that a read has ended its lease, and which of the reads beside it come too late."""
@@ -244,23 +303,54 @@ class Watcher:
                 other.comes_after(request_id)
 
     def _end_leases(self, output: Any) -> None:
-        for request_id in output.finished_sending:
-            leased_s = self._leased_s.pop(request_id, None)
-            if leased_s is not None:
-                # The workers report only how many leases have expired in a step, and not which.
-                is_old = time.monotonic() - leased_s >= self._lease_s
-                has_expired = is_old and _has_expiry(output.kv_connector_stats)
-                self.recorder.add(VllmEvents.lease_ended, request_id, has_expired)
+        now_s = time.monotonic()
+        ages_s = {
+            request_id: now_s - self._leased_s.pop(request_id)
+            for request_id in output.finished_sending
+            if request_id in self._leased_s
+        }
+        old = {request_id for request_id, age_s in ages_s.items() if age_s >= self._lease_s}
+        # Each worker reports only how many leases have expired in a step, and not which. Heartbeats
+        # may have kept some of the old ones until they were read.
+        expiries = _count(output.kv_connector_stats, "num_kv_expired_reqs") if old else 0
+        have_all_expired = expiries > (len(old) - 1) * self._config.parallel_config.world_size
+        for request_id in ages_s:
+            has_expired = (have_all_expired or None) if expiries and request_id in old else False
+            self.recorder.add(VllmEvents.lease_ended, request_id, has_expired)
 
     def finished(self, result: tuple[bool, object], request: Any, *args: Any) -> None:
         request_id = request.request_id
-        if load := self._loads.get(request_id):
+        load = self._loads.get(request_id)
+        # With the policy "fail", vLLM ends the request first, and then reports its read.
+        if load and (load.filled is None or request.status.name != "FINISHED_ERROR"):
             self._forget(load)
-            self.recorder.add(VllmEvents.ended, request_id)
+            self.recorder.add(VllmEvents.ended, request_id, recording.ABORTED)
+        elif load:
+            self._forget(load)
+            self._failed.append(request_id)
         keeps_blocks, _ = result
         if keeps_blocks:
             self._leased_s.remember(request_id, time.monotonic())
-            self.recorder.add(VllmEvents.leased, request_id)
+            self.recorder.add(VllmEvents.leased, request_id, _digests(request.prompt_token_ids))
+        elif request.max_tokens == 1 and _lacks_parameters(request):
+            digests = _digests(request.prompt_token_ids)
+            self.recorder.add(VllmEvents.unpaired, request_id, "prefill", digests)
+
+
+def _lacks_parameters(request: Any) -> bool:
+    params = request.kv_transfer_params or {}
+    return not (params.get("do_remote_decode") or params.get("remote_block_ids"))
+
+
+def _digests(tokens: list[int] | None, is_shortened: bool = False) -> tuple[int, ...]:
+    """Return ``Prompted.digests``. For some models, prefill drops the last token."""
+    if not tokens:
+        return ()
+    lengths = (len(tokens), len(tokens) - 1) if is_shortened else (len(tokens),)
+    return tuple(
+        hash((length, *tokens[: length : length // DIGESTED_TOKENS + 1])) % (1 << 24)
+        for length in lengths
+    )
 
 
 def _parent_of(request_id: str) -> str:
@@ -276,9 +366,11 @@ def _has_failed(request_id: str, load: Load, output: Any) -> bool:
     return bool(invalid) and any(not invalid.isdisjoint(group) for group in load.targets)
 
 
-def _has_expiry(stats: Any) -> bool:
-    """Return whether the statistics of a step, or of a MultiConnector's member, count an expiry."""
+def _count(stats: Any, key: str) -> int:
+    """Return a count in the statistics of a step, or in those of a MultiConnector's members."""
     data = getattr(stats, "data", stats)
     if not isinstance(data, dict):
-        return False
-    return bool(data.get("num_kv_expired_reqs")) or any(map(_has_expiry, data.values()))
+        return 0
+    if key in data:
+        return len(data[key])
+    return sum(_count(member, key) for member in data.values() if not isinstance(member, list))

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import dataclass
+from typing import Literal
 
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.recorder.events import ABSENT, TEXT_CHARACTERS_MAX, Events, Transfer
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Recent
-from kvpoll.spec.vocabulary import ROOM_MAX
+from kvpoll.spec.vocabulary import ROOM_MAX, TERMINAL_POLLS
 
 
 @dataclass(slots=True)
@@ -37,25 +38,37 @@ class VllmEvents(Events):
         self._leases: Recent[str, Transfer] = Recent()
         self._loads: Recent[str, Load] = Recent()
 
-    def leased(self, request_id: str) -> None:
-        """A finished request keeps its blocks for another engine."""
+    def leased(self, request_id: str, digests: tuple[int, ...] = ()) -> None:
+        """A finished request keeps its blocks for another engine. digests: as in ``Prompted``."""
         transfer = Transfer(self._next_incarnation(room_of(request_id)), "sender")
         self._leases.remember(request_id, transfer)
         self._open(transfer, request_id, "", "Transferring")
         self._offer(transfer, (), [recording.ANYONE], serial=0)
+        if digests:
+            pair = transfer.incarnation.pair
+            self._events.append(recording.Prompted(self.t, self.node, "", "lease", digests, pair))
 
-    def lease_ended(self, request_id: str, has_expired: bool) -> None:
-        """The blocks of a lease are freed."""
+    def lease_ended(self, request_id: str, has_expired: bool | None) -> None:
+        """The blocks of a lease are freed. has_expired: None if a read may have ended it too."""
         transfer = self._leases.pop(request_id, None)
         if transfer is None:
             return
-        if has_expired:
-            self._step(transfer, "DeadlineReached", "Failed", "lease_expired")
-        else:
+        if not has_expired:
             self._receive(transfer, recording.READ_DONE, recording.ANYONE)
+        if has_expired is False:
             self._step(transfer, "StatusReceived", "Success")
+        else:
+            cause = recording.LEASE_EXPIRED if has_expired else recording.LEASE_MAY_HAVE_EXPIRED
+            self._step(transfer, "DeadlineReached", "Failed", cause)
         self._release(transfer)
         self._step(transfer, "Cleared", ABSENT)
+
+    def unpaired(
+        self, request_id: str, leg: Literal["prefill", "decode"], digests: tuple[int, ...]
+    ) -> None:
+        """A request has come without ``kv_transfer_params``."""
+        request_id = str(request_id)[:TEXT_CHARACTERS_MAX]
+        self._events.append(recording.Prompted(self.t, self.node, request_id, leg, digests))
 
     def arrived(self, request_id: str, source: str, remote_id: str) -> None:
         """A request names the lease that the engine ``source`` holds for ``remote_id``."""
@@ -71,8 +84,8 @@ class VllmEvents(Events):
             self._step(load.transfer, "PagesAllocated", "Transferring")
             load.read = self._post(load.transfer, load.source, self.node)
 
-    def read(self, request_id: str, is_complete: bool) -> None:
-        """All workers have ended the read of a request."""
+    def read(self, request_id: str, is_complete: bool, cause: str = recording.READ_FAILED) -> None:
+        """All workers have ended the read of a request. cause: that of a failure."""
         load = self._loads.get(request_id)
         if load is None or load.read is None:
             return
@@ -81,7 +94,7 @@ class VllmEvents(Events):
         if is_complete:
             self._step(load.transfer, "WriteCompleted", "Success")
         else:
-            self._step(load.transfer, "WriteFailed", "Failed", "read_failed")
+            self._step(load.transfer, "WriteFailed", "Failed", cause)
 
     def runs(self, request_id: str, what: str | None, found: str) -> None:
         """A request starts to decode from what it has read. what: as in ``Misread``, or None."""
@@ -95,11 +108,14 @@ class VllmEvents(Events):
             self._events.append(trace.Misread(self.t, self.node, pair, what, found))
         self.ended(request_id)
 
-    def ended(self, request_id: str) -> None:
-        """A request makes no further use of its transfer."""
+    def ended(self, request_id: str, cause: str | None = None) -> None:
+        """A request makes no further use of its transfer. cause: why, unless its read has ended."""
         load = self._loads.pop(request_id, None)
         if load is None:
             return
         if load.read is not None:
             self._settle(load.read, load.source, is_complete=False)
+        if cause and load.transfer.poll not in TERMINAL_POLLS:
+            poll = ABSENT if cause == recording.NEEDED_NO_KV else "Failed"
+            self._step(load.transfer, "RequestEnded", poll, cause)
         self._step(load.transfer, "Cleared", ABSENT)

@@ -1,4 +1,4 @@
-"""The known transfer errors of SGLang and vLLM, from ``messages.toml`` and ``spec/causes.toml``."""
+"""The known transfer errors of SGLang and vLLM, from ``messages.toml`` and ``causes.toml``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 import re
 import tomllib
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvpoll.spec.causes import Cause, known_causes, regex_of
 
@@ -32,6 +32,8 @@ class LogMessage(NamedTuple):
     is_symptom: bool = False
     is_specific: bool = False
     has_traceback: bool = False
+    remedy: str = ""
+    race: str = ""
     cause: Cause | None = None
 
     @property
@@ -64,7 +66,8 @@ class Pattern(NamedTuple):
 def known_messages() -> dict[str, LogMessage]:
     """Return all messages, by name."""
     messages = {}
-    for engine, entries in _read("messages.toml").items():
+    text = Path(__file__).with_suffix(".toml").read_text(encoding="utf-8")
+    for engine, entries in tomllib.loads(text).items():
         for name, entry in entries.items():
             messages[name] = LogMessage(name, engine, **entry)
     for name, cause in known_causes().items():
@@ -77,6 +80,7 @@ def known_messages() -> dict[str, LogMessage]:
             means=cause.means,
             look_at=cause.check,
             is_general=cause.is_general,
+            remedy=cause.remedy,
             cause=cause,
         )
     return messages
@@ -97,22 +101,14 @@ def patterns() -> list[Pattern]:
     return all_patterns
 
 
-@functools.cache
-def families() -> dict[str, re.Pattern[str]]:
-    """Return the wordings of ``families.toml``, by the name of their message."""
-    return {
-        name: re.compile("|".join(regexes), re.IGNORECASE)
-        for name, regexes in _read("families.toml").items()
-    }
+def message_in(text: str) -> LogMessage | None:
+    """Return the message that best explains one error, or None.
 
-
-def family_of(text: str) -> LogMessage | None:
-    """Return the general message that the wording of an unknown error suggests, if any."""
-    for name, regex in families().items():
-        if regex.search(text):
-            return known_messages()[name]
-    return None
-
-
-def _read(file_name: str) -> dict[str, Any]:
-    return tomllib.loads(Path(__file__).with_name(file_name).read_text(encoding="utf-8"))
+    A specific message wins over a general one, then a set-up fault, then the earlier match.
+    """
+    matches = [
+        (pattern.message.is_general, not pattern.message.cause, match.start(), pattern.message.name)
+        for pattern in patterns()
+        if not pattern.is_hint and (match := pattern.regex.search(text))
+    ]
+    return known_messages()[min(matches)[-1]] if matches else None

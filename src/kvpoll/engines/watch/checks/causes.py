@@ -1,0 +1,219 @@
+"""Decides what has become of one request, and why, from its legs on all ranks.
+
+A cause is a name in ``spec/messages.toml`` or ``spec/causes.toml``, as in the log reader.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
+
+from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks.clocks import Moment
+from kvpoll.engines.watch.checks.offers import Transfer
+from kvpoll.spec.messages import known_messages, message_in
+
+if TYPE_CHECKING:
+    from kvpoll.engines.watch.checks.ranks import Rank
+
+Result = Literal["moved", "failed", "abandoned", "unread", "cached"]
+RESULTS: Final[tuple[Result, ...]] = ("moved", "failed", "abandoned", "unread", "cached")
+
+UNKNOWN: Final = "unknown"
+ABORTED: Final = "aborted"
+LEASE_EXPIRED: Final = "lease-expired"
+PARAMETERS_DROPPED: Final = "parameters-dropped"
+PREFILL_STOPPED: Final = "prefill-stopped"
+DECODE_STOPPED: Final = "decode-stopped"
+PREFILL_ABORT: Final = "prefill-abort"
+PIPELINE_ABORT: Final = "pipeline-abort"
+NO_TOPOLOGY: Final = "no-topology"
+
+NO_OUTAGE: Final = frozenset({PREFILL_STOPPED, DECODE_STOPPED, PREFILL_ABORT, PIPELINE_ABORT})
+"""These failures say nothing about a live pair."""
+
+OF_VLLM: Final = {
+    recording.ABORTED: ABORTED,
+    recording.LEASE_EXPIRED: LEASE_EXPIRED,
+    recording.LEASE_MAY_HAVE_EXPIRED: LEASE_EXPIRED,
+    recording.READ_FAILED: "transfer-failed",
+    recording.HANDSHAKE_FAILED: "handshake-failed",
+    recording.READ_DECLINED: "expired-read-refused",
+}
+
+ECHOES: Final = (UNKNOWN, "prefill-reported-failure", "other-rank-failed", "duplicate-room")
+"""An abort on one rank can cause these on another."""
+
+TIMEOUTS: Final = ("waiting-timeout", "bootstrap-timeout")
+LOOKUPS: Final = (NO_TOPOLOGY, "no-endpoint", "prefill-lost", "wrong-bootstrap-address")
+"""Decode reports these if prefill's bootstrap server does not give it the ranks."""
+
+TOGETHER_S: Final = 2.0
+"""Two ends on different ranks may have come in either order if they are this close."""
+
+STOPPED_S: Final = 3.0
+"""A rank has stopped if it has been silent for this much longer than its peer."""
+
+HANG_S: Final = 10.0
+
+
+class Sides(NamedTuple):
+    """What is known about one request.
+
+    prefill, decode: its legs.
+    prefills, decodes: the ranks that it needed, also those that have not recorded it.
+    offered_to: the prefill ranks to which decode has sent its pages.
+    has_reached_prefill: this decode has ever got the addresses of this prefill.
+    """
+
+    prefill: list[Transfer]
+    decode: list[Transfer]
+    prefills: list[Rank]
+    decodes: list[Rank]
+    offered_to: list[Rank]
+    has_reached_prefill: bool
+
+
+class Diagnosis(NamedTuple):
+    """leg: the one that has ended the request. message: what the engine has said, if anything."""
+
+    result: Result
+    leg: Transfer
+    cause: str = ""
+    message: str = ""
+
+
+def rank_of(leg: Transfer) -> Rank:
+    """Return the rank of a leg."""
+    return cast("Rank", leg.rank)
+
+
+def end_of(leg: Transfer) -> Moment:
+    """Return when a leg has ended."""
+    return Moment(rank_of(leg), leg.ended_t)
+
+
+def cause_of(leg: Transfer) -> str:
+    """Return the cause that a leg's own message names."""
+    text = leg.cause or ""
+    return OF_VLLM.get(text) or _name_in(re.sub(r"\d{4,}", "0", text))
+
+
+@functools.lru_cache(maxsize=1024)
+def _name_in(text: str) -> str:
+    message = message_in(text)
+    return message.name if message else UNKNOWN
+
+
+def diagnose(sides: Sides, bootstraps: Sequence[Rank]) -> Diagnosis:
+    """Explain a request of which a leg has ended without success.
+
+    bootstraps: the recordings of the bootstrap servers that have ended.
+    """
+    ended = [leg for leg in (*sides.decode, *sides.prefill) if leg.end not in ("", "Success")]
+    ended.sort(key=lambda leg: -end_of(leg).age_s)
+    if any(leg.cause == recording.NEEDED_NO_KV for leg in ended):
+        return Diagnosis("cached", ended[0])
+    errors = _errors(ended)
+    leg = min(errors, key=_vagueness, default=ended[0])
+    cause = cause_of(leg) if errors else ABORTED
+    if not errors and _has_never_found_prefill(sides):
+        cause = NO_TOPOLOGY
+    if cause == LEASE_EXPIRED and not sides.decode:
+        return Diagnosis("unread", leg, cause)
+    cause = _inferred(sides, leg, cause, bootstraps) or cause
+    message = "" if leg.cause in OF_VLLM else leg.cause or ""
+    return Diagnosis("abandoned" if cause == ABORTED else "failed", leg, cause, message)
+
+
+def _errors(ended: list[Transfer]) -> list[Transfer]:
+    """Return the failures that no abort explains."""
+    failed = [leg for leg in ended if leg.end == "Failed"]
+    abort = next((leg for leg in failed if cause_of(leg) == ABORTED), None)
+    if abort is None:
+        return failed
+    age_s = end_of(abort).age_s - TOGETHER_S
+    return [
+        leg
+        for leg in failed
+        if cause_of(leg) not in (ABORTED, *ECHOES) and end_of(leg).age_s > age_s
+    ]
+
+
+def _vagueness(leg: Transfer) -> tuple[bool, ...]:
+    cause = cause_of(leg)
+    is_symptom = cause == UNKNOWN or known_messages()[cause].is_symptom
+    is_echo = cause in (*ECHOES[1:3], LEASE_EXPIRED)
+    return not leg.cause, is_echo, cause in TIMEOUTS, is_symptom
+
+
+def _has_never_found_prefill(sides: Sides) -> bool:
+    """A client that leaves such a request has not left a healthy one."""
+    return not sides.has_reached_prefill and any(
+        leg.last_poll == "Bootstrapping" and leg.admitted and leg.ended_t - leg.admitted.t > HANG_S
+        for leg in sides.decode
+    )
+
+
+def _inferred(sides: Sides, leg: Transfer, cause: str, bootstraps: Sequence[Rank]) -> str | None:
+    """Return a cause that no single rank can know."""
+    if stopped(sides.prefills, leg):
+        return PREFILL_STOPPED
+    if stopped(sides.decodes, leg):
+        return DECODE_STOPPED
+    if cause in LOOKUPS and _has_bootstrap_ended(sides, leg, bootstraps):
+        return "bootstrap-ended"
+    if cause in LOOKUPS and any(rank.unregistered for rank in _engine_of(sides.prefills)):
+        return "not-registered"
+    running = {(rank.engine, rank.dp) for rank in map(rank_of, sides.prefill)}
+    offered = {(rank.engine, rank.dp) for rank in sides.offered_to}
+    is_one_engine = len({engine for engine, _ in running | offered}) == 1
+    if running and offered and is_one_engine and running != offered and cause != "dp-conflict":
+        return "wrong-dp-rank"
+    if cause == ABORTED and _is_left_waiting(sides):
+        is_pipeline = any("pp" in rank.header.position for rank in sides.prefills)
+        return PIPELINE_ABORT if is_pipeline else PREFILL_ABORT
+    return None
+
+
+def stopped(ranks: Sequence[Rank], leg: Transfer) -> list[Rank]:
+    """Return those of these ranks whose recordings had stopped when a leg ended."""
+    own = rank_of(leg)
+    return [
+        rank
+        for rank in ranks
+        if rank is not own
+        and (rank.has_exited or rank.silent_s > own.silent_s + STOPPED_S)
+        and rank.silent_s > end_of(leg).age_s - TOGETHER_S
+    ]
+
+
+def _engine_of(ranks: Sequence[Rank]) -> list[Rank]:
+    """Return all ranks of the server that these belong to."""
+    return [rank for rank in ranks[0].related if rank.engine == ranks[0].engine] if ranks else []
+
+
+def _has_bootstrap_ended(sides: Sides, leg: Transfer, bootstraps: Sequence[Rank]) -> bool:
+    """That server shares no request with any rank, but it has the wall clock of prefill's host."""
+    addresses = [each.admitted.prefill[0] for each in sides.decode if each.admitted]
+    ports = {address.rpartition(":")[2] for address in addresses}
+    walls_s = {
+        rank.header.host: rank.header.started + end_of(leg).on(rank)
+        for rank in _engine_of(sides.prefills)
+    }
+    return any(
+        bootstrap.header.node.rpartition(":")[2] in ports
+        and bootstrap.header.started
+        <= walls_s.get(bootstrap.header.host, 0.0) + TOGETHER_S
+        <= bootstrap.end.wall_s + HANG_S
+        for bootstrap in bootstraps
+    )
+
+
+def _is_left_waiting(sides: Sides) -> bool:
+    """Return whether decode has waited long after an abort on prefill."""
+    aborts = [end_of(leg).age_s for leg in sides.prefill if cause_of(leg) == ABORTED]
+    waits = [end_of(leg).age_s if leg.end else rank_of(leg).silent_s for leg in sides.decode]
+    return bool(aborts and waits) and max(aborts) - max(waits) > HANG_S - TOGETHER_S
