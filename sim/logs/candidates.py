@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvpoll.sim.logs.consequences import errors_before
-from kvpoll.spec.messages import known_messages
 from kvpoll.sim.logs.scan import LogScan
 from kvpoll.sim.outcomes.catalogue import Race
+from kvpoll.spec.messages import known_messages
 
 RIVALS_MAX: Final = 2
 """Evidence that fits the races of more upstream reports than this is specific to none of them."""

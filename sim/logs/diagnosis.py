@@ -23,9 +23,9 @@ from kvpoll.sim.logs.errors import Form
 from kvpoll.sim.logs.groups import Group
 from kvpoll.sim.logs.guesses import guess_family
 from kvpoll.sim.logs.history import REAL, Log, Sighting
-from kvpoll.spec.messages import known_messages
 from kvpoll.sim.logs.scan import LogScan
 from kvpoll.sim.outcomes.catalogue import Race
+from kvpoll.spec.messages import known_messages
 
 
 class _SortKey(NamedTuple):

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from kvpoll.sim.logs.families import family_of
 from kvpoll.sim.logs.groups import Group
 from kvpoll.sim.logs.history import DEADLY, REAL, TRACEBACK_LINES, Log, Sighting
-from kvpoll.sim.logs.families import family_of
 from kvpoll.spec.messages import LogMessage
 
 

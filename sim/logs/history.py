@@ -21,8 +21,8 @@ from typing import Final
 from kvpoll.sim.logs import wordings
 from kvpoll.sim.logs.errors import Error, Form, Scanner, Stage
 from kvpoll.sim.logs.figures import Figures
-from kvpoll.spec.messages import known_messages
 from kvpoll.spec.causes import Cause
+from kvpoll.spec.messages import known_messages
 
 ERRORS_MAX: Final = 4
 """How many different errors of each form are kept for one log. Known messages are always kept."""

@@ -18,11 +18,11 @@ from kvpoll.sim.logs.errors import (
 )
 from kvpoll.sim.logs.groups import RAY_REPEATS, Group, Groups, Recognized
 from kvpoll.sim.logs.history import DEADLY, REAL, Log, Sighting
-from kvpoll.spec.messages import LogMessage, Pattern, patterns
 from kvpoll.sim.logs.reading import LogFile, container_of
 from kvpoll.sim.logs.records import unwrapped
 from kvpoll.sim.logs.search import COLOUR, Anchor, Search
 from kvpoll.sim.logs.wordings import DYNAMO_SERVED_ANCHOR, SERVED_ANCHORS
+from kvpoll.spec.messages import LogMessage, Pattern, patterns
 
 FRAGMENT_CHARACTERS_MIN: Final = 12
 """A shorter text is too common to be taken for a part of a known message."""

@@ -180,7 +180,7 @@ def test_no_event_or_field_of_a_recording_is_lost_in_reading(case: Json) -> None
         assert header is not None
         assert json.loads(msgspec.json.encode(header)).items() >= first.items()
         process = (header.node, header.instance)
-        sources.setdefault(process, Source(header)).add(Path(name), header.number)
+        sources.setdefault(process, Source(header)).add(Path(name), header)
         stored.setdefault(process, []).extend(events)
     for process, events in stored.items():
         read = [json.loads(encode(event)) for event in sources[process].events()]
@@ -200,8 +200,12 @@ def findings_of(report: Json) -> list[tuple[str, str, str, list[Json]]]:
 def test_a_recording_names_the_same_requests(case: Json) -> None:
     status, printed = run_json("validate", case["folder"])
     report = case["report"]
-    assert status == case["status"]
-    for key in ("verdict", "wrong_kv", "exposed", "moved", "paired", "ranks"):
+    expected = (case["status"], report["verdict"])
+    # A recording with a gap passed in 0.9.0.
+    if expected == (0, "holds") and report["incomplete"]:
+        expected = (4, "inconclusive")
+    assert (status, printed["verdict"]) == expected
+    for key in ("wrong_kv", "exposed", "moved", "paired", "ranks"):
         assert printed[key] == report[key]
     assert findings_of(printed) == findings_of(report)
     assert len(printed["incomplete"]) == len(report["incomplete"])

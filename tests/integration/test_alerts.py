@@ -18,7 +18,11 @@ RULES = ROOT / "examples" / "prometheus-alerts.yml"
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="install Prometheus, for its promtool")
 @pytest.mark.parametrize(
     "words",
-    [("check", "rules", RULES), ("test", "rules", Path(__file__).with_name("alerts_expected.yml"))],
+    [
+        ("check", "rules", RULES, RULES.with_name("prometheus-watch-alerts.yml")),
+        ("test", "rules", Path(__file__).with_name("alerts_expected.yml")),
+        ("test", "rules", Path(__file__).with_name("watch_alerts_expected.yml")),
+    ],
 )
 def test_promtool_accepts_the_rules_and_sees_the_expected_alerts(words):
     done = subprocess.run(["promtool", *words], capture_output=True, text=True, timeout=120)

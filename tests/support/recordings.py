@@ -4,6 +4,8 @@ import json
 
 import numpy as np
 
+from kvpoll.engines.watch.checks import Recordings
+from kvpoll.engines.watch.checks.files import Source, read_header
 from kvpoll.engines.watch.recorder.files import Files
 from kvpoll.engines.watch.recorder.sglang_events import SglangEvents
 from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
@@ -12,6 +14,21 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 STARTED = 1_800_000_000.0
 THREAD = 1
+ABORT = "Aborted by AbortReq."
+DEAD_SESSION = "Decode instance could be dead, remote mooncake session 10.0.0.2:15408 is not alive"
+
+
+def checked(*folders, since=None):
+    return Recordings(list(map(str, folders)), since=since).finish()
+
+
+def events_in(folder):
+    """Return the events of the only process in a folder."""
+    paths = sorted(folder.glob("*.jsonl*"))
+    source = Source(read_header(paths[0]))
+    for path in paths:
+        source.add(path, read_header(path))
+    return list(source.events())
 
 
 class Recorded:
@@ -69,9 +86,9 @@ class SglangStory:
     def settle(self, t, room, is_complete=True):
         self.prefill.at(t).settled(THREAD + room, is_complete)
 
-    def end(self, t, room, poll):
+    def end(self, t, room, poll, cause=None):
         for rank in (self.prefill, self.decode):
-            rank.at(t).stored(room, POLL_NUMBERS[poll], None)
+            rank.at(t).stored(room, POLL_NUMBERS[poll], cause)
             rank.events.cleared(room)
 
     def release(self, t, room):
@@ -83,6 +100,17 @@ class SglangStory:
         self.post(t + 0.05, room)
         self.settle(t + 0.1, room)
         self.end(t + 0.1001, room, "Success")
+
+    def answer(self, t, room):
+        """A healthy request, which has returned its page after 0.2 s."""
+        self.serve(t, f"r{room}", room, [room])
+        self.release(t + 0.2, room)
+
+    def fail(self, t, room, cause):
+        """A request ends on both sides after 0.1 s."""
+        self.open(t, f"r{room}", room, [room])
+        self.end(t + 0.1, room, "Failed", cause)
+        self.release(t + 0.2, room)
 
     def until(self, t):
         self.prefill.at(t)
@@ -109,6 +137,12 @@ class VllmStory:
         rank.at(end_t).read(name, is_complete=True)
         rank.events.runs(name, None, "")
 
+    def answer(self, t, name, decode=0):
+        """A healthy request."""
+        self.prefill.at(t).leased(name)
+        self.read(t + 0.01, t + 0.1, name, name, decode)
+        self.prefill.at(t + 0.1).lease_ended(name, has_expired=False)
+
     def until(self, t):
         for rank in (self.prefill, *self.decodes):
             rank.at(t)
@@ -120,7 +154,7 @@ def late_write(folder, settled_t=40.0, **prefill):
     story = SglangStory(folder, **prefill)
     story.open(1.0, "stalled", 1, [1, 2])
     story.post(1.1, 1)
-    story.end(1.2, 1, "Failed")
+    story.end(1.2, 1, "Failed", ABORT)
     if settled_t < 31.0:
         story.settle(settled_t, 1)
     story.release(31.0, 1)

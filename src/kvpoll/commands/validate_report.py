@@ -7,6 +7,7 @@ from typing import Final
 
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.engines.watch.checks import Finding, Report
+from kvpoll.engines.watch.checks.causes import ABORTED
 from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.holes import local_time
 from kvpoll.engines.watch.checks.notices import pair_in_words, silence_in_words, wait_in_words
@@ -105,7 +106,7 @@ def _outage(outage: Outage) -> str:
         f"{pair_in_words(outage.first.prefill, outage.first.decode)}: "
         f"{plural(outage.causes.total(), 'request')} "
         f"{_period(outage.first.ended.wall_s, outage.latest.ended.wall_s)}, "
-        f"with {outage.cause}; {state}"
+        f"with {', '.join(cause for cause, _ in outage.causes.most_common(3))}; {state}"
     )
 
 
@@ -116,7 +117,7 @@ def _show_group(group: Group, screen: Screen, verbose: bool) -> None:
     screen.wrap(escaped(f"{plural(group.count, 'request')} of {pair}, {period}"), 2, 4)
     known = group.explanation
     lines = []
-    if first.result != "abandoned":
+    if first.cause != ABORTED:
         lines.append(f"cause: {first.cause}" + (f": {known.means}" if known else ""))
     if first.message:
         lines.append(f"{_place(first.ended)} said: {first.message}")

@@ -1,9 +1,12 @@
 """Faults for a stock SGLang server. Files in the parent of its KVPOLL_WATCH set them off.
 
 * hold: the next write of Mooncake renames it to "held", and waits until that is removed.
+* fail: the next write of Mooncake removes it, and fails.
 * crash: the bootstrap server stops.
+* late: the bootstrap server starts only when this is removed.
 """
 
+import contextlib
 import os
 import threading
 import time
@@ -23,6 +26,9 @@ run = CommonKVBootstrapServer.run
 
 
 def transfer_when_released(*arguments, **options):
+    with contextlib.suppress(FileNotFoundError):
+        (FOLDER / "fail").unlink()
+        return -1
     try:
         (FOLDER / "hold").rename(FOLDER / "held")
     except FileNotFoundError:
@@ -38,7 +44,15 @@ def run_until_crash(server):
             time.sleep(0.2)
         server.close()
 
-    run(server)
+    def run_late():
+        while (FOLDER / "late").exists():
+            time.sleep(0.2)
+        run(server)
+
+    if (FOLDER / "late").exists():
+        threading.Thread(target=run_late, daemon=True).start()
+    else:
+        run(server)
     threading.Thread(target=crash, daemon=True).start()
 
 

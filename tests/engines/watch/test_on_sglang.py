@@ -12,29 +12,31 @@ from kvpoll.harness.servers.sglang import SGLangPair
 
 # isort: split
 import sglang
-from engines.watch.watching import kinds, loads_the_watcher, traffic, validated
+from engines.watch.watching import failures, kinds, loads_the_watcher, traffic, validated
 from packaging.version import Version
 
 from kvpoll.engines.watch.checks.waits import LISTED_AFTER_S
 from kvpoll.engines.watch.recorder.sglang_events import CONFIRM_S
 from kvpoll.harness.servers.server import Refused, prompt, running
 
-LENGTHS = range(8, 220)
-"""Up to three chunks."""
+LENGTHS = range(8, 300)
+"""Up to three chunks. At page size 1, the longest have their pages packed."""
 
 IS_NEWEST = Version(sglang.__version__).release >= (1, 0)
 RELEASE_TIMEOUT = "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT"
+WAITING_TIMEOUT = "SGLANG_DISAGGREGATION_WAITING_TIMEOUT"
 FIRST_REPLICAS_ROOM = 1_000_000
 
 
 @contextlib.contextmanager
-def stock_pair(model, folder, backend="mooncake", variables=None, **options):
+def stock_pair(model, folder, backend="mooncake", variables=None, is_warmed=True, **options):
     variables = {"KVPOLL_WATCH": str(folder / "watch"), **(variables or {})}
     faults = "engines.watch.sglang_faults"
     pair = SGLangPair(model, folder, backend, None, faults, variables, has_single=False, **options)
     pair.recordings = folder / "watch"
     with running(pair):
-        asyncio.run(pair.answer(prompt(20), 2, FIRST_REPLICAS_ROOM))
+        if is_warmed:
+            asyncio.run(pair.answer(prompt(20), 2, FIRST_REPLICAS_ROOM))
         yield pair
 
 
@@ -109,6 +111,8 @@ DEPLOYED = {
             "decode": ("--dp-size", "2"),
         }
     },
+    "prefix-cache": {"arguments": {"decode": ("--disaggregation-decode-enable-radix-cache",)}},
+    "long-page-lists": {"arguments": dict.fromkeys(BOTH, ("--tp-size", "2", "--page-size", "1"))},
     "rust": {"rust": BOTH},
 }
 
@@ -134,7 +138,9 @@ def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path
         time.sleep(CONFIRM_S)
         assert leaving["left"] > 0
         # A client that leaves at the wrong moment does make SGLang leak a room.
-        assert set(kinds(validated(pair.recordings))) <= {"room_recreated"}
+        report = validated(pair.recordings)
+        assert set(kinds(report)) <= {"room_recreated"}
+        assert (report["outages"], report["missing"], failures(report)) == ([], [], {})
 
 
 def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
@@ -163,15 +169,15 @@ def test_after_prefill_is_killed_the_report_lists_who_waits_for_it(model, tmp_pa
         pair.prefill.signal(signal.SIGKILL)
         await asyncio.sleep(LISTED_AFTER_S)
         report = await asyncio.to_thread(validated, pair.recordings)
-        for each in legs:
-            each.cancel()
+        await legs[1]
         return report
 
     # Decode's own heartbeat would end the request before the report lists it.
-    variables = {"SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "60"}
+    variables = {"SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "60", WAITING_TIMEOUT: "40"}
     with stock_pair(model, tmp_path, variables=variables) as pair:
         assert validated(pair.recordings)["paired"] == 1
         report = asyncio.run(kill(pair))
+        assert failures(validated(pair.recordings)) == {"prefill-stopped": 1}
     [wait] = report["waits"]
     assert (wait["node"], wait["awaited"], wait["ids"]) == (
         "D0",
@@ -215,6 +221,88 @@ def test_three_rules_that_sglang_breaks_are_reported(model, tmp_path):
         report = asyncio.run(disturb(pair))
     assert sorted(kinds(report)) == ["loop_ended", "room_recreated", "room_shared"]
     assert sorted(report["wrong_kv"]) == ["first", "second"]
+
+
+def refused(pair, rooms, patience_s=60, prefill=None, decode=None):
+    """Send a request in each room, with further fields for each side. Return how many fail."""
+
+    async def ask(room):
+        fields = pair.meeting(room) | {"rid": f"r{room}"}
+        first = leg(pair.prefill, prompt(30, room), 2, **fields | (prefill or {}))
+        second = leg(pair.decode, prompt(30, room), 2, **fields | (decode or {}))
+        await asyncio.wait([second], timeout=patience_s)
+        for side in BOTH:
+            await pair.abort(side, fields["rid"])
+        first.cancel()
+        answer = await second
+        return answer is None or answer["meta_info"]["finish_reason"]["type"] == "abort"
+
+    async def ask_all():
+        return await asyncio.gather(*map(ask, rooms))
+
+    return sum(asyncio.run(ask_all()))
+
+
+def outage_causes(report):
+    return [outage["cause"] for outage in report["outages"]]
+
+
+def test_a_session_that_stays_failed_and_a_crashed_bootstrap_server_are_named(model, tmp_path):
+    variables = {"SGLANG_ENABLE_FAILED_SESSION_PROBE": "0"}
+    with stock_pair(model, tmp_path, variables=variables) as pair:
+        (tmp_path / "fail").touch()
+        assert refused(pair, [1]) == 1
+        assert validated(pair.recordings)["verdict"] == "holds"
+        assert refused(pair, range(2, 8)) == 6
+        report = validated(pair.recordings)
+        assert failures(report) == {"write-failed": 1, "session-failed": 6}
+        assert (report["verdict"], outage_causes(report)) == ("breaks", ["session-failed"])
+
+        (tmp_path / "crash").touch()
+        asyncio.run(until(lambda: "Lost connection with prefill" in pair.decode.log.read_text()))
+        assert refused(pair, range(10, 16)) == 6
+        assert failures(validated(pair.recordings))["bootstrap-ended"] == 6
+
+
+def test_a_bootstrap_server_that_started_late_is_named(model, tmp_path):
+    (tmp_path / "late").touch()
+    with stock_pair(model, tmp_path, is_warmed=False) as pair:
+        (tmp_path / "late").unlink()
+        assert refused(pair, range(1, 7)) == 6
+        report = validated(pair.recordings)
+    assert (failures(report), outage_causes(report)) == ({"not-registered": 6}, ["not-registered"])
+    assert report["outages"][0]["race"] == "late-start"
+
+
+def test_a_wrong_dp_rank_is_named(model, tmp_path):
+    with stock_pair(
+        model, tmp_path, arguments={"prefill": DEPLOYED["dp"]["arguments"]["prefill"]}
+    ) as pair:
+        # Decode derives rank 1 from an odd room.
+        assert refused(pair, range(1, 13, 2), 5, prefill={"routed_dp_rank": 0}) == 6
+        told = {"disagg_prefill_dp_rank": 1}
+        assert refused(pair, range(20, 26), 5, told | {"routed_dp_rank": 0}, told) == 6
+        report = validated(pair.recordings)
+    assert failures(report) == {"dp-conflict": 6, "wrong-dp-rank": 6}
+    assert len(report["outages"]) == 1
+
+
+def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
+    async def abort_on_prefill(pair):
+        fields = pair.meeting() | {"rid": "aborted"}
+        first = leg(pair.prefill, prompt(300), 2, **fields)
+        await asyncio.sleep(1)
+        await pair.abort("prefill", "aborted")
+        await asyncio.gather(first, leg(pair.decode, prompt(300), 2, **fields))
+
+    variables = {WAITING_TIMEOUT: "15"}
+    with stock_pair(model, tmp_path, variables=variables, **DEPLOYED["pp"]) as pair:
+        asyncio.run(abort_on_prefill(pair))
+        report = validated(pair.recordings)
+    [group] = report["failures"]
+    assert (group["cause"], group["race"], report["outages"]) == ("pipeline-abort", "pp-abort", [])
+    # Only the newer release passes the abort on to decode.
+    assert group["outcome"] == ("abandoned" if IS_NEWEST else "failed")
 
 
 def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):

@@ -12,14 +12,16 @@ from engines.watch.stock_vllm import StockPair
 # isort: split
 import vllm
 from engines.support.asking import alone
-from engines.watch.watching import kinds, loads_the_watcher, traffic, validated
+from engines.watch.watching import failures, kinds, loads_the_watcher, traffic, validated
 from packaging.version import Version
 from tools.confirm.on_vllm import DEPLOYMENTS
 
-from kvpoll.engines.watch.recorder.vllm_metrics import READ_S, WRONG
-from kvpoll.harness.servers.server import prompt, running
+from kvpoll.engines.watch.recorder.vllm_metrics import CHECKED, MISSING, READ_S, WRITE_S, WRONG
+from kvpoll.harness.servers.server import Refused, prompt, running
+from kvpoll.harness.workers.ports import free_port
 
 COUNT = 16
+LEASE_S = 30
 ORDINARY_LENGTHS = [length for length in range(4, 80) if length % 32 not in (0, 31)]
 """Blocks have 32 tokens. The other lengths meet NixlConnector's bugs with windows and chunks."""
 
@@ -116,8 +118,14 @@ def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path
         assert validated(pair.recordings)["paired"] == healthy["answered"]
         leaving = traffic(lambda tokens: pair.answer(tokens, 2), ORDINARY_LENGTHS, 40, leaving=0.5)
         assert leaving["left"] > 0
-        assert validated(pair.recordings)["verdict"] == "holds"
+        report = validated(pair.recordings)
+        assert (report["verdict"], report["requests"]["failed"]) == ("holds", 0)
         assert logged_ids(pair) == []
+        if name != "rust":
+            time.sleep(WRITE_S + 2 * READ_S)
+            served = requests.get(f"{pair.decode.url}/metrics", timeout=30).text
+            assert f"\n{MISSING} 0.0\n" in served
+            assert float(re.search(rf"\n{CHECKED} (.*)", served)[1]) >= healthy["answered"]
 
 
 def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
@@ -154,18 +162,41 @@ def test_a_folder_that_cannot_be_written_costs_one_log_line(model, tmp_path):
     (tmp_path / "file").touch()
     with running(StockPair(model, tmp_path, recordings=tmp_path / "file" / "watch")) as pair:
         assert not is_wrong(pair, prompt(40), "name000")
-        assert pair.decode.log.read_text().count("kvpoll watch is off") == 1
+        assert pair.decode.log.read_text().count("kvpoll watch loses events") == 1
 
 
-def test_a_killed_prefill_is_listed_as_silent(model, tmp_path):
+def test_a_killed_prefill_is_named(model, tmp_path):
     with running(StockPair(model, tmp_path)) as pair:
         asyncio.run(pair.answer(prompt(40), 2))
+        lease = asyncio.run(pair.first(prompt(40, "leased")))
         validated(pair.recordings)
         pair.prefill.signal(signal.SIGKILL)
+        with pytest.raises(Refused):
+            pair.tokens(asyncio.run(pair.decode.complete(prompt(40, "leased"), 2, lease)))
         time.sleep(8)
         report = validated(pair.recordings)
         assert [silence["node"] for silence in report["silent"]] == ["P0"]
-        assert report["verdict"] == "holds"
+        assert (report["verdict"], failures(report)) == ("holds", {"prefill-stopped": 1})
+
+
+def test_a_proxy_that_drops_the_parameters_and_an_unreachable_prefill_are_named(model, tmp_path):
+    async def drop(pair):
+        for number in range(3):
+            await pair.first(prompt(40, number))
+            await pair.decode.complete(prompt(40, number), 4)
+            await pair.prefill.complete(prompt(41, number), 1)
+            await pair.decode.complete(prompt(41, number), 4)
+
+    with running(StockPair(model, tmp_path)) as pair:
+        unreachable = asyncio.run(pair.first(prompt(40, "far"))) | {"remote_port": free_port()}
+        with pytest.raises(Refused):
+            pair.tokens(asyncio.run(pair.decode.complete(prompt(40, "far"), 2, unreachable)))
+        asyncio.run(pair.answer(prompt(40, "fine"), 2))
+        asyncio.run(drop(pair))
+        time.sleep(LEASE_S)
+        report = validated(pair.recordings)
+    assert failures(report) == {"handshake-failed": 1, "parameters-dropped": 6}
+    assert [outage["cause"] for outage in report["outages"]] == ["parameters-dropped"]
 
 
 def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):

@@ -39,6 +39,15 @@ def kinds(report):
     return [finding["kind"] for finding in report["findings"]]
 
 
+def failures(report):
+    """Return how many requests have failed or were never read, by cause."""
+    counts = Counter()
+    for group in report["failures"]:
+        if group["outcome"] != "abandoned":
+            counts[group["cause"]] += group["count"]
+    return counts
+
+
 def traffic(ask, lengths, count, leaving=0.0):
     """Send prompts from several clients, half of them with a shared prefix. Return the outcomes.
 

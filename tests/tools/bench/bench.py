@@ -30,6 +30,7 @@ from tools.bench.rounds import Rounds
 from tools.bench.rows import COLUMNS, Row
 from tools.bench.scheduler.part import scheduler_cost
 from tools.bench.transfers.part import transfers
+from tools.bench.watcher.part import watcher
 
 from kvpoll.commands.options import counted
 from kvpoll.commands.screen import HOLDS, Screen
@@ -48,6 +49,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "scheduler": scheduler_cost,
     "handshakes": handshakes,
     "watching": watching,
+    "watcher": watcher,
     "costs": costs,
     "peers": peers,
     "fleet": fleet,
@@ -59,7 +61,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
 }
 """The parts by name, in the order in which they run and the manual shows them."""
 
-MEASURED_ONCE: Final = {"long-prompts"}
+MEASURED_ONCE: Final = {"long-prompts", "watcher"}
 """Parts that take too long for several rounds."""
 
 

@@ -11,8 +11,8 @@ import re
 import sys
 from pathlib import Path
 
-from kvpoll.spec.messages import known_messages
 from kvpoll.spec.causes import GAP
+from kvpoll.spec.messages import known_messages
 
 SOURCES = {
     "SGLang": ("sglang/srt/**/*.py",),

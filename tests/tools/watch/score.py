@@ -1,6 +1,6 @@
 """Compares the watcher's alarms with the fuzzer's violations, in the folders that `fuzzed` wrote.
 
-The exit status is 1 if a case without a violation has an alarm, if the watcher was off,
+The exit status is 1 if a case without a violation has an alarm, if the watcher had an error,
 or if skewed clocks change a verdict.
 """
 
@@ -15,7 +15,7 @@ from support.recordings import copy_with_skew
 
 from kvpoll.engines.watch.checks import Recordings
 
-SKEW_S = 5.0
+SKEW_S = 1800.0
 
 
 def alarms_in(folder):
@@ -23,11 +23,17 @@ def alarms_in(folder):
     return sorted((finding.kind.name, finding.count) for finding in report.findings), report
 
 
-def changes_with_skew(folder, alarms):
+def verdict_of(report):
+    causes = sorted((group.first.result, group.first.cause, group.count) for group in report.groups)
+    findings = sorted((finding.kind.name, finding.count) for finding in report.findings)
+    return report.verdict, findings, causes
+
+
+def changes_with_skew(folder, report):
     for skew_s in (SKEW_S, -SKEW_S):
         with tempfile.TemporaryDirectory() as copy:
             copy_with_skew(folder, Path(copy), prefill=skew_s, decode=-skew_s)
-            if alarms_in(copy)[0] != alarms:
+            if verdict_of(alarms_in(copy)[1]) != verdict_of(report):
                 return True
     return False
 
@@ -54,12 +60,15 @@ def score(folder):
             is_seen = bool(report.wrong_kv) if "WrongData" in kind else kind.split()[0] in seen
             by_violation.setdefault(kind, {"seen": [], "missed": []})
             by_violation[kind]["seen" if is_seen else "missed"].append(case.name)
+        counts["with an outage"] += bool(report.outages)
+        if report.outages and not kinds:
+            problems.append(f"{case}: an outage without a violation: {report.outages[0].cause}")
         if alarms and not kinds:
             counts["false alarms"] += 1
             problems.append(f"{case}: an alarm without a violation: {alarms}")
-        if (case / "turned-off").exists() or not any(case.glob("*.jsonl")):
-            problems.append(f"{case}: the watcher was off")
-        if changes_with_skew(case, alarms):
+        if (case / "has-failed").exists() or not any(case.glob("*.jsonl")):
+            problems.append(f"{case}: the watcher has failed")
+        if changes_with_skew(case, report):
             problems.append(f"{case}: skew changes the verdict")
     return counts, by_violation, problems
 

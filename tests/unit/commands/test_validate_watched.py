@@ -2,10 +2,14 @@
 
 import json
 import signal
+from datetime import datetime
 
 import pytest
+import requests
 from support import processes
-from support.recordings import SglangStory, late_write
+from support.recordings import DEAD_SESSION, STARTED, SglangStory, late_write
+
+from kvpoll.harness.workers.ports import free_port
 
 
 def kvpoll(*arguments, status, **options):
@@ -14,7 +18,15 @@ def kvpoll(*arguments, status, **options):
 
 def healthy(folder):
     story = SglangStory(folder)
-    story.serve(1.0, "fine", 1, [1])
+    story.answer(1.0, 1)
+    return story
+
+
+def broken(folder):
+    """One request is served, and from 10 s on six fail."""
+    story = healthy(folder)
+    for room in range(10, 16):
+        story.fail(room, room, DEAD_SESSION)
     return story
 
 
@@ -28,14 +40,56 @@ def test_the_report_names_the_request_and_the_race(tmp_path):
 
 def test_a_healthy_recording_passes(tmp_path):
     done = kvpoll("validate", healthy(tmp_path).until(2), "--require-checked", status=0)
-    assert "no invariant broke (1 request moved KV)" in done.stdout
+    until = datetime.fromtimestamp(STARTED + 2)
+    assert f"no invariant broke up to {until} (1 request moved KV)" in done.stdout
 
 
-def test_a_gap_fails_only_with_require_checked(tmp_path):
+def test_a_gap_is_no_pass(tmp_path):
     story = healthy(tmp_path)
     story.decode.at(2).gap()
-    kvpoll("validate", story.until(3), status=0)
-    assert "a gap" in kvpoll("validate", tmp_path, "--require-checked", status=4).stderr
+    assert "a gap" in kvpoll("validate", story.until(3), status=4).stderr
+
+
+def test_the_report_opens_with_the_requests_and_explains_an_outage(tmp_path):
+    text = kvpoll("validate", broken(tmp_path).until(20), status=1).stdout
+    assert text.startswith("7 requests: 1 moved KV, 6 failed, 0 abandoned by their client, 0 never")
+    began = datetime.fromtimestamp(STARTED + 10)
+    assert f"6 requests of P0 (p:1) to D0 (d:1), from {began}" in text
+    for part in ("cause: session-failed", "remedy: ", "known race: ", f"r10 on P0 at {began}"):
+        assert part in text
+
+
+def test_since_leaves_an_old_outage_out_and_is_repeated(tmp_path):
+    story = broken(tmp_path)
+    story.answer(30.0, 30)
+    since = datetime.fromtimestamp(STARTED + 20).isoformat()
+    done = kvpoll("validate", story.until(31), "--since", since, "--json", status=0)
+    assert f"--since {since}" in json.loads(done.stdout)["repeat"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        ("--since yesterday", "give an age such as 15m"),
+        ("--metrics 9464", "add --follow"),
+        ("--follow --metrics localhost", "has no port"),
+    ],
+)
+def test_a_bad_option_is_refused_with_its_remedy(flags, error, tmp_path):
+    assert error in kvpoll("validate", healthy(tmp_path).until(2), *flags.split(), status=2).stderr
+
+
+def test_follow_streams_an_outage_with_its_host_and_serves_it_as_a_metric(tmp_path):
+    broken(tmp_path).until(30)
+    port = free_port()
+    command = processes.kvpoll("validate", tmp_path, "--follow", "--json", "--metrics", str(port))
+    with processes.Process(command) as following:
+        notice = json.loads(following.read_until(lambda line: line.startswith("{")))
+        served = requests.get(f"http://127.0.0.1:{port}/metrics", timeout=30).text
+        assert "cannot listen" in kvpoll(*command[command.index("validate") :], status=2).stderr
+    assert (notice["kind"], notice["server"], notice["request"]) == ("outage", "p:1", "r10")
+    assert datetime.fromisoformat(notice["time"]).timestamp() == STARTED + 10
+    assert 'kvpoll_watch_outage{cause="session-failed",decode="d:1",prefill="p:1"} 1.0' in served
 
 
 def test_one_side_alone_is_inconclusive(tmp_path):

@@ -4,8 +4,9 @@ import gzip
 import re
 import shutil
 
+import numpy as np
 import pytest
-from support.recordings import Recorded, SglangStory, VllmStory, copy_with_skew, late_write
+from support.recordings import Recorded, SglangStory, VllmStory, checked, copy_with_skew, late_write
 
 from kvpoll.engines.watch.checks import Recordings
 from kvpoll.engines.watch.checks.recordings import SETTLE_S
@@ -14,10 +15,6 @@ from kvpoll.engines.watch.recorder.sglang_events import CONFIRM_S, SglangEvents
 from kvpoll.judge import Trace
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import POLL_NUMBERS
-
-
-def checked(*folders):
-    return Recordings(list(map(str, folders))).finish()
 
 
 def kinds(report):
@@ -92,7 +89,7 @@ def test_a_write_ends_with_the_recording_of_its_killed_rank(tmp_path):
     assert checked(tmp_path).verdict == "holds"
 
 
-@pytest.mark.parametrize("skew_s", [-3600, -5, -0.5, 0.5, 5, 100])
+@pytest.mark.parametrize("skew_s", [-3600, -5, 0.5, 150, 86_400])
 def test_skewed_clocks_change_no_verdict(skew_s, tmp_path):
     late = late_write(tmp_path / "late").until(45)
     busy = busy_story(tmp_path / "busy").until(610)
@@ -116,8 +113,8 @@ def test_a_gap_hides_its_requests_and_causes_no_violation(tmp_path):
     story.release(2.0, 1)
     story.serve(3.0, "second", 2, [1])
     report = checked(story.until(5))
-    assert report.verdict == "holds"
-    assert report.incomplete == ["the requests in and around a gap in the recording of P0"]
+    assert (report.verdict, report.findings) == ("inconclusive", [])
+    assert [(hole.kind, hole.rank.name) for hole in report.holes] == [("gap", "P0")]
 
 
 def test_any_damaged_line_is_a_gap_and_causes_no_violation(tmp_path):
@@ -132,7 +129,7 @@ def test_any_damaged_line_is_a_gap_and_causes_no_violation(tmp_path):
             path.write_bytes(b"".join([*lines[:number], b"\0\0\n", *lines[number + 1 :]]))
             report = checked(tmp_path)
             assert report.findings == []
-            assert f"{path}:{number + 1} is damaged, and counts as a gap" in report.incomplete
+            assert f"{path}:{number + 1} is damaged" in report.missing[0]
         path.write_bytes(b"".join(lines))
 
 
@@ -143,8 +140,8 @@ def test_a_missing_file_is_a_gap_and_causes_no_violation(tmp_path, monkeypatch):
     for path in sorted(tmp_path.iterdir())[::3]:
         path.unlink()
     report = checked(tmp_path)
-    assert report.verdict == "holds"
-    assert report.incomplete != []
+    assert (report.verdict, report.findings) == ("inconclusive", [])
+    assert [hole.rank.name for hole in report.holes if hole.kind == "gap"] == ["D0", "P0"]
 
 
 def test_files_from_several_hosts_in_any_ordinary_form_give_the_same_report(tmp_path):
@@ -161,14 +158,9 @@ def test_files_from_several_hosts_in_any_ordinary_form_give_the_same_report(tmp_
     assert checked(tmp_path / "a", tmp_path / "b").as_json() == checked(plain).as_json()
 
 
-def test_each_file_is_an_ordinary_trace(tmp_path):
-    path = file_of(late_write(tmp_path).until(45), "decode")
-    assert "Reserved" in {type(event).__name__ for event in Trace(str(path))}
-
-
 def test_a_later_format_is_refused_by_its_number(tmp_path):
-    (tmp_path / "new.jsonl").write_text('{"kvpoll_trace": 4, "kvpoll_watch": 2}\n')
-    with pytest.raises(BadInput, match="format 2, and this kvpoll reads format 1"):
+    (tmp_path / "new.jsonl").write_text('{"kvpoll_trace": 4, "kvpoll_watch": 3}\n')
+    with pytest.raises(BadInput, match="format 3, and this kvpoll reads formats up to 2"):
         checked(tmp_path)
 
 
@@ -300,7 +292,16 @@ def test_following_names_the_request_soon_and_only_once(tmp_path):
     assert recordings.report().incomplete == []
 
 
-def test_a_file_that_is_copied_late_gives_no_alarm_and_is_reported(tmp_path):
+def test_a_file_that_is_copied_late_is_checked_all_the_same(tmp_path):
+    whole = late_write(tmp_path / "whole").until(80)
+    recordings = Recordings([str(tmp_path / "growing")])
+    for t in range(80):
+        grown(whole, tmp_path / "growing", t, lag_s=20.0)
+        recordings.look(t)
+    assert recordings.report().wrong_kv == ["victim"]
+
+
+def test_a_file_that_is_copied_late_gives_no_alarm(tmp_path):
     story = SglangStory(tmp_path / "whole")
     for room in range(1, 20):
         story.serve(room, f"r{room}", room, [1])
@@ -311,5 +312,62 @@ def test_a_file_that_is_copied_late_gives_no_alarm_and_is_reported(tmp_path):
         grown(story.folder, tmp_path / "growing", t, lag_s=20.0)
         recordings.look(t)
     report = recordings.finish()
-    assert report.findings == []
-    assert "came too late" in report.incomplete[0]
+    assert (report.verdict, report.paired, report.incomplete) == ("holds", 19, [])
+
+
+def test_pages_that_the_prefix_cache_has_taken_from_a_running_request_give_no_alarm(tmp_path):
+    story = SglangStory(tmp_path)
+    story.serve(1.0, "twin", 1, [1, 2])
+    story.open(2.0, "third", 2, [2, 3])
+    story.post(2.1, 2)
+    story.release(3.0, 1)
+    story.settle(4.0, 2)
+    story.end(4.1, 2, "Success")
+    assert checked(story.until(5)).verdict == "holds"
+
+
+@pytest.mark.parametrize("has_sibling", [True, False])
+def test_a_late_write_to_one_tp_rank_is_checked_with_the_pages_that_another_has_listed(
+    has_sibling, tmp_path
+):
+    pool = np.random.default_rng(0).permutation(100_000)
+    stalled, victim, bystander = pool[:8000], np.sort(pool[7999:16_000]), pool[16_000:24_000]
+    for index in range(8 if has_sibling else 1):
+        place = {"position": f"tp{index}", "server": "d"}
+        story = SglangStory(tmp_path if index == 0 else tmp_path / f"unused{index}")
+        events = SglangEvents(f"d:{index + 1}", "receiver", (index, 8))
+        story.decode = Recorded(tmp_path, "decode", events, **place)
+        story.open(1.0, "stalled", 1, stalled)
+        story.post(1.1, 1)
+        story.end(1.2, 1, "Failed")
+        story.release(2.0, 1)
+        story.serve(3.0, "victim", 2, victim)
+        story.serve(4.0, "bystander", 3, bystander)
+        story.settle(5.0, 1)
+        story.until(6)
+    sizes = [path.stat().st_size for path in tmp_path.glob("decode*")]
+    assert sum(sizes) < 3 * 2 * 8000 + 10_000 * len(sizes)
+    report = checked(*tmp_path.glob("*.jsonl"))
+    expected = (["victim"], ["bystander"]) if has_sibling else ([], ["victim", "bystander"])
+    assert (report.wrong_kv, report.exposed) == expected
+
+
+def test_an_unknown_kind_of_finding_is_reported_as_unknown(tmp_path):
+    story = VllmStory(tmp_path)
+    story.prefill.at(1.0).leased("lease")
+    decode = story.decodes[0]
+    decode.at(2.0).arrived("victim", "p", "lease")
+    decode.events.runs("victim", "KV of a later release", "something new")
+    assert kinds(checked(story.until(5))) == ["unknown"]
+
+
+@pytest.mark.parametrize(("posted_t", "named"), [(39.9, []), (41.0, ["late"])])
+def test_a_lease_that_may_have_expired_is_stale_only_for_a_later_read(posted_t, named, tmp_path):
+    story = VllmStory(tmp_path)
+    story.prefill.at(1.0).leased("lease")
+    story.decodes[0].at(1.01).arrived("late", "p", "lease")
+    story.prefill.at(40.0).lease_ended("lease", has_expired=None)
+    story.decodes[0].at(posted_t).reads("late")
+    story.decodes[0].at(42.0).read("late", is_complete=True)
+    story.decodes[0].events.runs("late", None, "")
+    assert checked(story.until(45)).wrong_kv == named

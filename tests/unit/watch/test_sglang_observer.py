@@ -5,9 +5,10 @@ from types import SimpleNamespace as Record
 
 import numpy as np
 import pytest
+from support.recordings import ABORT, events_in
 
+from kvpoll.engines.watch.recorder import sglang
 from kvpoll.engines.watch.recorder.sglang import FAKE_BACKEND, Rank
-from kvpoll.judge import Trace
 from kvpoll.spec import trace
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
@@ -45,10 +46,9 @@ def watched(side):
 
 
 def recorded(rank, kind):
-    assert rank.recorder.is_on
     rank.recorder.flush()
-    [path] = rank.recorder.files.folder.iterdir()
-    return [event for event in Trace(str(path)) if isinstance(event, kind)]
+    assert not rank.recorder.has_failed
+    return [event for event in events_in(rank.recorder.files.folder) if isinstance(event, kind)]
 
 
 def receiver(kind=Transfer, *, require_staging=False):
@@ -86,6 +86,31 @@ def test_a_failure_in_the_status_table_is_recorded_with_its_cause():
     steps = recorded(rank, trace.Stepped)
     assert [step.poll_after for step in steps] == ["Bootstrapping", "Failed", "Absent"]
     assert steps[1].cause == "timed out"
+
+
+def test_a_request_that_fails_as_it_is_created_keeps_its_cause():
+    manager, rank = watched("prefill")
+    manager.failure_records[ROOM] = "follow_bootstrap_room conflict"
+    manager.request_status[ROOM] = POLL_NUMBERS["Failed"]
+    rank.sender_created(None, None, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
+    assert [step.cause for step in recorded(rank, trace.Stepped)] == [
+        "follow_bootstrap_room conflict"
+    ]
+
+
+@pytest.mark.parametrize("has_recovered", [False, True])
+def test_an_abort_while_the_lookups_fail_is_recorded_with_their_error(has_recovered, monkeypatch):
+    manager, rank = watched("decode")
+    transfer = receiver()
+    transfer.bootstrap_addr = "b:1"
+    rank.receiver_created(Record(kv_receiver=transfer, req=REQUEST))
+    monkeypatch.setitem(sglang.LAST_ERRORS, sglang.LOOKING_UP, "refused")
+    rank.looked_up(False, manager, "b:1")
+    rank.looked_up(has_recovered, manager, "b:1" if has_recovered else "other:1")
+    manager.failure_records[ROOM] = ABORT
+    manager.request_status[ROOM] = POLL_NUMBERS["Failed"]
+    failure = "Could not fetch prefill parallel info from b:1: refused"
+    assert recorded(rank, trace.Stepped)[-1].cause == (ABORT if has_recovered else failure)
 
 
 @pytest.mark.parametrize(("result", "is_ok"), [(0, True), ((True, False), True), (-1, False)])

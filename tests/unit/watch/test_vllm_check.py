@@ -4,11 +4,12 @@ import sys
 from types import SimpleNamespace as Record
 
 import pytest
+from support.recordings import checked, events_in
 
 from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recorder import vllm_metrics
 from kvpoll.engines.watch.recorder.recorder import NotWatchable
 from kvpoll.engines.watch.recorder.vllm import Watcher
-from kvpoll.judge import Trace
 from kvpoll.spec import trace
 
 BLOCK = 16
@@ -25,8 +26,12 @@ class NixlPullConnectorScheduler:
     def on_new_request(self, request): ...
     def update_state_after_alloc(self, request, blocks, num_external_tokens): ...
     def update_connector_output(self, output): ...
+    def checkpoint_prepare(self): ...
+    def checkpoint_restore(self):
+        self.engine_id = "restored"
+
     def request_finished(self, request, blocks):
-        return False, None
+        return bool(blocks), None
 
 
 class Decode:
@@ -38,7 +43,11 @@ class Decode:
         group = Record(kv_cache_spec=type(spec, (), {"block_size": BLOCK})(), layer_names=["0"])
         manager = Record(block_size=BLOCK, get_num_skipped_tokens=lambda tokens: 0, **window)
         parallel = Record(
-            data_parallel_size=1, data_parallel_index=0, decode_context_parallel_size=1
+            data_parallel_size=1,
+            data_parallel_index=0,
+            data_parallel_master_ip="127.0.0.1",
+            decode_context_parallel_size=1,
+            world_size=1,
         )
         self.scheduler = Record(
             connector=Record(connector_scheduler=self.connector),
@@ -60,6 +69,7 @@ class Decode:
             kv_transfer_params={"remote_block_ids": [1], "remote_request_id": lease},
             abort_immediately=False,
             prompt_token_ids=[prompt],
+            max_tokens=16,
             num_computed_tokens=BLOCK * len(blocks),
         )
         self.tables[name] = [
@@ -72,10 +82,14 @@ class Decode:
         self.connector.update_state_after_alloc(request, None, request.num_computed_tokens)
         return request
 
-    def report(self, *read, failed=()):
-        """The workers report the reads that have ended."""
+    def report(self, *read, failed=(), sent=(), **counts):
+        """The workers report the reads and leases that have ended, and their statistics."""
         output = Record(
-            finished_recving=read, failed_recving=failed, finished_sending=(), invalid_block_ids=()
+            finished_recving=read,
+            failed_recving=failed,
+            finished_sending=sent,
+            invalid_block_ids=(),
+            kv_connector_stats=Record(data={key: [1] * count for key, count in counts.items()}),
         )
         self.connector.update_connector_output(output)
 
@@ -90,10 +104,12 @@ class Decode:
 
     def recorded(self, kind):
         recorder = self.watcher.recorder
-        assert recorder.is_on
         recorder.flush()
-        [path] = recorder.files.folder.glob("*.jsonl")
-        return [event for event in Trace(str(path)) if isinstance(event, kind)]
+        assert not recorder.has_failed
+        return [event for event in events_in(recorder.files.folder) if isinstance(event, kind)]
+
+    def causes(self):
+        return [step.cause for step in self.recorded(trace.Stepped) if step.poll_after == "Failed"]
 
     def misread(self):
         return [event.what for event in self.recorded(trace.Misread)]
@@ -181,6 +197,71 @@ def test_an_unknown_cache_is_named_as_unchecked():
     decode.serve("r", [EMPTY, LOADED])
     assert decode.misread() == []
     assert "NewSpec" in decode.watcher.recorder.files.header.unchecked[-1]
+
+
+@pytest.mark.parametrize(
+    ("status", "counts", "cause"),
+    [
+        ("FINISHED_ABORTED", {}, recording.ABORTED),
+        ("FINISHED_ERROR", {}, recording.READ_FAILED),
+        ("FINISHED_ERROR", {"num_failed_handshakes": 1}, recording.HANDSHAKE_FAILED),
+    ],
+)
+def test_a_failed_read_differs_from_an_abort(status, counts, cause):
+    decode = Decode()
+    request = decode.plan("r")
+    request.status = Record(name=status)
+    decode.connector.request_finished(request, [])
+    decode.report("r", failed=["r"], **counts)
+    assert decode.causes() == [cause]
+
+
+@pytest.mark.parametrize(
+    ("expiries", "cause"),
+    [(0, None), (1, recording.LEASE_MAY_HAVE_EXPIRED), (2, recording.LEASE_EXPIRED)],
+)
+def test_one_expiry_is_not_taken_for_that_of_two_old_leases(expiries, cause, monkeypatch):
+    monkeypatch.setattr(NixlPullConnectorScheduler, "_kv_lease_duration", 0)
+    engine = Decode()
+    for name in "ab":
+        engine.connector.request_finished(Record(request_id=name, prompt_token_ids=[1]), [1])
+    engine.report(sent="ab", num_kv_expired_reqs=expiries)
+    assert engine.causes() == ([cause] * 2 if cause else [])
+
+
+def test_the_check_goes_on_while_nothing_can_be_written(tmp_path, caplog):
+    decode = Decode()
+    decode.watcher.recorder.files.folder = tmp_path / "file" / "watch"
+    (tmp_path / "file").touch()
+    decode.watcher.recorder.flush()
+    decode.serve("r", [EMPTY, LOADED])
+    assert "loses events" in caplog.messages[0]
+    assert "request 'r' may decode from wrong KV" in caplog.messages[1]
+
+
+def test_a_restored_checkpoint_is_recorded_under_its_new_id(tmp_path):
+    decode = Decode()
+    decode.watcher.recorder.start()
+    decode.connector.checkpoint_prepare()
+    decode.connector.checkpoint_restore()
+    decode.watcher.recorder.close()
+    assert {header.node for header in checked(tmp_path).ranks.values()} == {"decode", "restored"}
+
+
+def test_the_frontend_counts_only_a_file_that_an_engine_still_writes(tmp_path):
+    predecessor = Decode()
+    predecessor.serve("r", [EMPTY, LOADED])
+    predecessor.watcher.recorder.flush()
+    [path] = tmp_path.glob("*.prom")
+    file = vllm_metrics.EngineFile(path)
+    file.update()
+    assert (file.counts, file.is_missing) == ({}, True)
+    successor = Decode()
+    successor.serve("r")
+    successor.watcher.recorder.flush()
+    file.update()
+    assert (file.counts[vllm_metrics.WRONG], file.counts[vllm_metrics.CHECKED]) == (0, 1)
+    assert not file.is_missing
 
 
 def test_another_connector_is_refused():

@@ -20,10 +20,10 @@ from kvpoll.cli import main
 from kvpoll.sim.logs import reading
 from kvpoll.sim.logs.diagnosis import Diagnosis
 from kvpoll.sim.logs.families import families
-from kvpoll.spec.messages import known_messages
 from kvpoll.sim.logs.search import Search
 from kvpoll.sim.outcomes.catalogue import known_races
 from kvpoll.spec.causes import GAP, cause_in
+from kvpoll.spec.messages import known_messages
 from kvpoll.spec.protocol import load
 
 HERE = Path(__file__).parent

@@ -9,8 +9,8 @@ Read in this order:
 * ``recordings``: the entry point. ``files`` finds and reads the files of each rank, and ``clocks``
   keeps that in step.
 * ``ranks``: what is known of one rank so far. ``offers`` pairs its messages with its peers'.
-* Wrong KV: ``holdings`` has a rank's pages, ``monitors`` starts the monitors, and ``findings`` sorts
-  their violations by harm.
+* Wrong KV: ``holdings`` has a rank's pages, ``monitors`` starts the monitors, and ``findings``
+  sorts their violations by harm.
 * Failures: ``ledger`` joins the legs of each request, ``causes`` explains its end, and ``outcomes``
   counts the ends and finds outages.
 * ``waits`` lists who waits for what, and ``holes`` what is not recorded.

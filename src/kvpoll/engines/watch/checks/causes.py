@@ -43,6 +43,9 @@ OF_VLLM: Final = {
     recording.READ_DECLINED: "expired-read-refused",
 }
 
+OWN_ABORT: Final = "Aborted by AbortReq."
+"""On prefill, SGLang has another message for an abort that comes from decode."""
+
 ECHOES: Final = (UNKNOWN, "prefill-reported-failure", "other-rank-failed", "duplicate-room")
 """An abort on one rank can cause these on another."""
 
@@ -125,7 +128,16 @@ def diagnose(sides: Sides, bootstraps: Sequence[Rank]) -> Diagnosis:
         return Diagnosis("unread", leg, cause)
     cause = _inferred(sides, leg, cause, bootstraps) or cause
     message = "" if leg.cause in OF_VLLM else leg.cause or ""
-    return Diagnosis("abandoned" if cause == ABORTED else "failed", leg, cause, message)
+    if cause != ABORTED:
+        return Diagnosis("failed", leg, cause, message)
+    # Prefill may pass its abort on, and decode's record is then the same as for its own client's.
+    stages = [each for each in ended if each in sides.prefill and "pp" in each.rank.header.position]
+    stage = next((each for each in stages if each.cause == OWN_ABORT), None)
+    if _is_left_waiting(sides):
+        return Diagnosis("failed", stage or leg, PIPELINE_ABORT if stage else PREFILL_ABORT, message)
+    if stage:
+        return Diagnosis("abandoned", stage, PIPELINE_ABORT, OWN_ABORT)
+    return Diagnosis("abandoned", leg, cause, message)
 
 
 def _errors(ended: list[Transfer]) -> list[Transfer]:
@@ -172,9 +184,6 @@ def _inferred(sides: Sides, leg: Transfer, cause: str, bootstraps: Sequence[Rank
     is_one_engine = len({engine for engine, _ in running | offered}) == 1
     if running and offered and is_one_engine and running != offered and cause != "dp-conflict":
         return "wrong-dp-rank"
-    if cause == ABORTED and _is_left_waiting(sides):
-        is_pipeline = any("pp" in rank.header.position for rank in sides.prefills)
-        return PIPELINE_ABORT if is_pipeline else PREFILL_ABORT
     return None
 
 

@@ -27,7 +27,7 @@ HEADER_BYTES_MAX: Final = 1 << 16
 STARTED_MAX: Final = 1e10
 READ_ERRORS: Final = (OSError, EOFError, zlib.error)
 
-_DECODER: Final = msgspec.json.Decoder(Union[(*EVENTS.values(), *recording.RECORDS)])  # noqa: UP007  (built at run time)
+_DECODER: Final = msgspec.json.Decoder(Union[(*EVENTS.values(), *recording.RECORDS)])
 
 
 def trace_paths(inputs: Sequence[str]) -> list[Path]:

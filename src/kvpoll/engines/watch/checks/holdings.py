@@ -141,7 +141,9 @@ class Holdings:
         events = [
             trace.Admitted(use.offer.sent_t, name, "", own.pair, (name,), (reader,)),
             *self._lifetime(use.offer, pages),
-            trace.WritePosted(use.begin_t, name, use.number, own, reader, 0, False, pages, (), None),
+            trace.WritePosted(
+                use.begin_t, name, use.number, own, reader, 0, False, pages, (), None
+            ),
             trace.Committed(use.end_t, reader, own, (), None, own.pair),
         ]
         self._replay(events, [use.offer])

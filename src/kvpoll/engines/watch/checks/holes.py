@@ -60,10 +60,11 @@ def _cut_short(ranks: Sequence[Rank], unmatched: Mapping[Rank, float]) -> Iterat
         by_address[rank.header.node].append(rank)
     heard: dict[Rank, Moment] = {}
     for listener in ranks:
-        for address, t in listener.heard.items():
+        for address, (first_t, t) in listener.heard.items():
             # A restarted server may have its predecessor's address.
             peers = by_address.get(address, [])
-            if peers and all(_is_after_end(Moment(listener, t), peer) for peer in peers):
+            first = Moment(listener, first_t)
+            if peers and all(_is_after_end(first, Moment(listener, t), peer) for peer in peers):
                 heard[peers[-1]] = _later(heard.get(peers[-1]), Moment(listener, t))
     for prefill, t in unmatched.items():
         for decode in _possible_readers(Moment(prefill, t), prefill, ranks):
@@ -81,11 +82,12 @@ def _later(one: Moment | None, other: Moment) -> Moment:
     return other if one is None or other.age_s < one.age_s else one
 
 
-def _is_after_end(moment: Moment, rank: Rank) -> bool:
-    if rank.related is not moment.rank.related:
-        # It has none of these requests. So they came after its end, unless they were rotated away.
-        return not rank.source.is_rotated
-    return rank.silent_s > moment.age_s + COPY_S
+def _is_after_end(first: Moment, last: Moment, rank: Rank) -> bool:
+    """Return whether a rank was heard from after its end. first, last: when it was heard from."""
+    if rank.related is last.rank.related:
+        return rank.silent_s > last.age_s + COPY_S
+    # It has none of these requests. So they came after its end, unless they were rotated away.
+    return not rank.source.is_rotated and first.rank.t - first.t > COPY_S
 
 
 def _possible_readers(read: Moment, prefill: Rank, ranks: Sequence[Rank]) -> list[Rank]:
@@ -96,7 +98,7 @@ def _possible_readers(read: Moment, prefill: Rank, ranks: Sequence[Rank]) -> lis
     related = [rank for rank in decodes if rank.related is prefill.related]
     if any(rank.source.is_rotated and read.on(rank) < rank.first_t + COPY_S for rank in related):
         return []
-    return [rank for rank in related if not rank.has_exited and _is_after_end(read, rank)]
+    return [rank for rank in related if not rank.has_exited and _is_after_end(read, read, rank)]
 
 
 def _unrecorded(ranks: Sequence[Rank]) -> Iterator[Hole]:

@@ -241,7 +241,7 @@ def _may_go_on(request: Request, diagnosis: Diagnosis) -> bool:
     decode = rank_of(request.decode[0])
     if decode.silent_s > causes.HANG_S or decode.has_exited:
         return False
-    return decode.header.pulls or diagnosis.cause in (causes.ABORTED, causes.UNKNOWN)
+    return decode.header.pulls or diagnosis.result == "abandoned" or diagnosis.cause == causes.UNKNOWN
 
 
 def _outcome(

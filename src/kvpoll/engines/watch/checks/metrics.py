@@ -75,7 +75,9 @@ FAMILIES: Final = (
         "Requests that have ended.",
         lambda report: report.counts.items(),
     ),
-    Family("outage", ("prefill", "decode", "cause"), "1 while a live pair keeps failing.", _outages),
+    Family(
+        "outage", ("prefill", "decode", "cause"), "1 while a live pair keeps failing.", _outages
+    ),
     Family(
         "finding_age_seconds",
         ("kind", "harm", *PLACE),

@@ -42,7 +42,13 @@ class Notice(NamedTuple):
     def as_json(self) -> dict[str, Any]:
         """Return it as a JSON object."""
         own = {"request": self.request, "text": self.text or self.sentence}
-        return {"kind": self.kind, "harm": self.harm, **self.moment.as_json(), **own, **self.details}
+        return {
+            "kind": self.kind,
+            "harm": self.harm,
+            **self.moment.as_json(),
+            **own,
+            **self.details,
+        }
 
 
 def of_finding(new: New) -> Notice:

@@ -122,7 +122,7 @@ class Transfer:
 
 @dataclass(eq=False)
 class SharedPages:
-    """A ``PageList`` of all ranks of a TP group. packed: empty until the rank that has it is read."""
+    """A ``PageList`` of all ranks of a TP group. packed: empty until one of them has it."""
 
     packed: bytes = b""
 

@@ -5,6 +5,7 @@ An outage is judged for each pair of servers, and for each pair of their DP rank
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
@@ -28,6 +29,9 @@ It ends with the first success, or with as many in a row if some have succeeded 
 ONE_SIDED_S: Final = 10.0
 """Requests that no decode has recorded must have come over this long. Clients may leave at once."""
 
+SERVED_MAX: Final = 1024
+"""A prefill remembers so many seconds in which it has served. That outlasts any usual timeout."""
+
 
 class Outcome(NamedTuple):
     """One concluded request. prefill, decode: a rank of each side, if it is known."""
@@ -45,7 +49,9 @@ class Outcome(NamedTuple):
 
 def server_json(rank: Rank | None) -> dict[str, str] | None:
     """Describe the server of a rank."""
-    return rank and {"node": rank.engine, "server": rank.header.server, "host": rank.header.host}
+    if rank is None:
+        return None
+    return {"node": rank.engine, "server": rank.header.server, "host": rank.header.host}
 
 
 def explanation_json(cause: str) -> dict[str, str | None]:
@@ -192,35 +198,48 @@ class _Pair:
 
 
 class _Prefill:
-    """Judges the requests of one prefill that no decode has recorded."""
+    """Judges the requests of one prefill that no decode has recorded.
+
+    They end only at a timeout, after later ones have been served, so they count by arrival.
+    """
 
     def __init__(self, outages: list[Outage]) -> None:
         self._outages = outages
         self._outage: Outage | None = None
-        self._served: Moment | None = None
         self._failures: list[Outcome] = []
+        self._served: deque[Moment] = deque(maxlen=SERVED_MAX)
         self._decodes: set[Rank] = set()
 
     def add(self, outcome: Outcome) -> None:
         if outcome.decode:
-            if self._outage:
-                self._outage.recovered = outcome.ended
-            self._outage = None
-            self._served = outcome.began
-            self._failures.clear()
             self._decodes.add(outcome.decode)
-        elif self._outage:
-            self._outage.add(outcome)
-        elif self._counts(outcome):
-            self._failures.append(outcome)
-            span_s = self._failures[0].began.age_s - outcome.began.age_s
-            if len(self._failures) >= FAILURES and span_s >= ONE_SIDED_S:
-                self._outage = _begin(self._failures, self._outages)
+            if not self._served or self._served[-1].age_s > outcome.began.age_s + 1:
+                self._served.append(outcome.began)
+        elif self._has_live_decode(outcome):
+            self._fail(outcome)
+        if self._outage and not self._outage.recovered:
+            self._outage.recovered = self._served_after(self._outage.latest)
 
-    def _counts(self, outcome: Outcome) -> bool:
-        # Such a request ends only at its timeout, so later ones may have been served before that.
-        if self._served and self._served.age_s < outcome.began.age_s:
-            return False
+    def _fail(self, outcome: Outcome) -> None:
+        served = self._served_after(self._failures[-1]) if self._failures else None
+        if served and served.age_s > outcome.began.age_s:
+            self._failures = []
+            self._outage = None
+        if self._outage:
+            self._failures = [outcome]
+            self._outage.add(outcome)
+            return
+        self._failures.append(outcome)
+        span_s = self._failures[0].began.age_s - outcome.began.age_s
+        if len(self._failures) >= FAILURES and span_s >= ONE_SIDED_S:
+            self._outage = _begin(self._failures, self._outages)
+
+    def _served_after(self, failure: Outcome) -> Moment | None:
+        age_s = failure.began.age_s
+        later = itertools.takewhile(lambda served: served.age_s < age_s, reversed(self._served))
+        return max(later, key=lambda served: served.age_s, default=None)
+
+    def _has_live_decode(self, outcome: Outcome) -> bool:
         stopped_s = outcome.ended.age_s + causes.STOPPED_S
         return not self._decodes or any(rank.silent_s < stopped_s for rank in self._decodes)
 

@@ -65,7 +65,8 @@ class Rank:
     * silent_s: for how long it is known to have recorded nothing.
     * paired: how many requests have got their KV here, and are in a peer's recording too.
     * seen: how often it has recorded a "success", a "write" and a "release".
-    * addressed, heard: by peer, when it last exchanged an offer, and when the peer was surely alive.
+    * addressed: by peer, when it last exchanged an offer.
+    * heard: by peer, the first and the last time at which that was surely alive.
     * needed: when a peer last had a request for it, after its recording had stopped.
     * unregistered: the error with which it has given up registering, or "".
     * open: its requests that have not been cleared. request_ids: those of its recent requests.
@@ -102,7 +103,7 @@ class Rank:
         self.paired = 0
         self.seen: Counter[str] = Counter()
         self.addressed: Recent[str, float] = Recent(KEPT)
-        self.heard: Recent[str, float] = Recent(KEPT)
+        self.heard: Recent[str, tuple[float, float]] = Recent(KEPT)
         self.needed: Moment | None = None
         self.unregistered = ""
         self.open: Recent[Pair, Transfer] = Recent()
@@ -210,7 +211,7 @@ class Rank:
         if transfer.has_loaded:
             transfer.count_if_paired()
             for peer in transfer.peers:
-                self.heard.remember(peer, event.t)
+                self._hear(peer)
         if transfer.admitted:
             self._fleet.ended(transfer)
 
@@ -250,7 +251,11 @@ class Rank:
         self.addressed.remember(event.sender, event.t)
         # A lease comes through the router, and may outlive its owner.
         if not self.header.pulls:
-            self.heard.remember(event.sender, event.t)
+            self._hear(event.sender)
+
+    def _hear(self, peer: str) -> None:
+        first_t, _ = self.heard.get(peer, (self.t, 0.0))
+        self.heard.remember(peer, (first_t, self.t))
 
     def _post(self, event: trace.WritePosted) -> None:
         self.seen["write"] += 1

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from kvpoll.engines.watch.checks import clocks, report
 from kvpoll.engines.watch.checks.clocks import Moment
@@ -112,7 +112,9 @@ class Recordings:
         found = [(head, path) for path in paths if path.is_file() and (head := read_header(path))]
         # A file whose first line has not been written yet is tried again.
         unknown = {*map(str, paths)} - {str(path) for _, path in found}
-        self._known_names = {name for name in names if not unknown or str(Path(name)) not in unknown}
+        self._known_names = {
+            name for name in names if not unknown or str(Path(name)) not in unknown
+        }
         # The names of the ranks follow this order.
         found.sort(key=lambda each: (each[0].server, each[0].started))
         new = []
@@ -146,6 +148,9 @@ class Recordings:
         return f"{engine}/{header.position}" if header.position else engine
 
     def _check(self) -> None:
+        for owner in self.ranks:
+            for peer, lead in self._offers.leads.get(owner, {}).items():
+                clocks.relate(owner, cast("Rank", peer), lead.seconds)
         self._measure_silences()
         for rank in self.ranks:
             rank.holdings.check(rank.t - max(0.0, SETTLE_S - rank.silent_s))

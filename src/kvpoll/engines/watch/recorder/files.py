@@ -50,7 +50,7 @@ class Files:
         self._written_t = 0.0
 
     def write(self, events: Sequence[Event | Record]) -> None:
-        """Append all of these events or none. Raises OSError, after which it may be called again."""
+        """Append all of these events or none. Raises OSError, and may then be called again."""
         if self._file is not None and self._size >= FILE_BYTES:
             self.close()
             self._compress(self._path(self._number - 1))
