@@ -8,11 +8,10 @@ from typing import Final
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.engines.watch.checks import Finding, Report
 from kvpoll.engines.watch.checks.causes import ABORTED
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.holes import local_time
 from kvpoll.engines.watch.checks.notices import pair_in_words, silence_in_words, wait_in_words
 from kvpoll.engines.watch.checks.outcomes import Group, Outage
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.report import period_of
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.invariants import INVARIANTS

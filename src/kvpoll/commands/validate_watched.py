@@ -17,9 +17,9 @@ from kvpoll.commands import validate_report
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.commands.status import exit_status
 from kvpoll.engines.watch.checks import Recordings, Report, has_recordings, metrics, notices
-from kvpoll.engines.watch.checks.clocks import iso_time
 from kvpoll.engines.watch.checks.files import STARTED_MAX
 from kvpoll.engines.watch.checks.holes import local_time
+from kvpoll.engines.watch.checks.ranks import iso_time
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.source import BadInput
 

@@ -191,7 +191,6 @@ def test_a_proxy_that_drops_the_parameters_and_an_unreachable_prefill_are_named(
         unreachable = asyncio.run(pair.first(prompt(40, "far"))) | {"remote_port": free_port()}
         with pytest.raises(Refused):
             pair.tokens(asyncio.run(pair.decode.complete(prompt(40, "far"), 2, unreachable)))
-        asyncio.run(pair.answer(prompt(40, "fine"), 2))
         asyncio.run(drop(pair))
         time.sleep(LEASE_S)
         report = validated(pair.recordings)

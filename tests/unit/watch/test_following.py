@@ -58,7 +58,9 @@ def test_a_silent_rank_is_needed_only_as_long_as_a_request_waits_for_it(tmp_path
     followed.wait(2)
     followed.live.remove(story.prefill)
     followed.wait(20)
-    assert followed.kinds == ["long_wait", "long_wait", "silent_rank"], "the wait's peer falls silent"
+    assert followed.kinds == ["long_wait", "long_wait", "silent_rank"], (
+        "the wait's peer falls silent"
+    )
     assert followed.values("silent_rank_request_age_seconds") == [0]
     assert followed.values("longest_wait_seconds") == [21.5]
     assert followed.values("recording_ranks") == [0, 1]

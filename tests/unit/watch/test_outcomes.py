@@ -114,6 +114,19 @@ def test_the_failures_of_a_killed_prefill_are_named_and_are_no_outage(is_killed,
     assert report.verdict == ("holds" if is_killed else "breaks")
 
 
+def test_a_lease_that_comes_late_does_not_hide_that_its_prefill_was_killed(tmp_path):
+    story = VllmStory(tmp_path)
+    story.answer(1.0, "first")
+    story.prefill.at(2.0).leased("late")
+    story.prefill.at(9.0)
+    decode = story.decodes[0]
+    decode.at(10.0).arrived("late", "p", "late")
+    decode.events.reads("late")
+    decode.at(10.1).read("late", is_complete=False)
+    decode.at(20.0)
+    assert groups(checked(tmp_path)) == [("failed", "prefill-stopped", 1)]
+
+
 def unfound(story, t, room, error="503, not fully registered"):
     """Both sides get a request, and decode gives up looking prefill up after 15 s."""
     story.prefill.at(t).opened(room, BOOTSTRAPPING, room, f"r{room}", "")

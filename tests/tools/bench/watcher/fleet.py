@@ -61,7 +61,9 @@ class Fleet:
     def advance(self):
         for number in range(REQUESTS_PER_S):
             key = next(self._keys)
-            heapq.heappush(self._due, (self._second + number / REQUESTS_PER_S, key, self._life(key)))
+            heapq.heappush(
+                self._due, (self._second + number / REQUESTS_PER_S, key, self._life(key))
+            )
         self._second += 1
         while self._due[0][0] < self._second:
             t, key, life = heapq.heappop(self._due)
@@ -79,7 +81,9 @@ class Fleet:
 
     def _life(self, key):
         """Get the time of each stage, and yield the delay of the next."""
-        pairs = list(zip(self._draw.choice(self._prefills), self._decodes[key % SERVERS], strict=True))
+        pairs = list(
+            zip(self._draw.choice(self._prefills), self._decodes[key % SERVERS], strict=True)
+        )
         name, room = f"{self._draw.getrandbits(128):032x}", self._draw.getrandbits(62)
         row = key // SERVERS % SLOTS
         pages = self._pages[row * PAGES : (row + 1) * PAGES]

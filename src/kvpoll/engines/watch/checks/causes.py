@@ -8,15 +8,12 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, cast
+from typing import Final, Literal, NamedTuple, cast
 
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.offers import Transfer
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.spec.messages import known_messages, message_in
-
-if TYPE_CHECKING:
-    from kvpoll.engines.watch.checks.ranks import Rank
 
 Result = Literal["moved", "failed", "abandoned", "unread", "cached"]
 RESULTS: Final[tuple[Result, ...]] = ("moved", "failed", "abandoned", "unread", "cached")
@@ -134,7 +131,9 @@ def diagnose(sides: Sides, bootstraps: Sequence[Rank]) -> Diagnosis:
     stages = [each for each in ended if each in sides.prefill and "pp" in each.rank.header.position]
     stage = next((each for each in stages if each.cause == OWN_ABORT), None)
     if _is_left_waiting(sides):
-        return Diagnosis("failed", stage or leg, PIPELINE_ABORT if stage else PREFILL_ABORT, message)
+        return Diagnosis(
+            "failed", stage or leg, PIPELINE_ABORT if stage else PREFILL_ABORT, message
+        )
     if stage:
         return Diagnosis("abandoned", stage, PIPELINE_ABORT, OWN_ABORT)
     return Diagnosis("abandoned", leg, cause, message)

@@ -9,55 +9,23 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Sequence
-from datetime import datetime
 from statistics import median_low
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final
 
 from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.spec import trace
-
-if TYPE_CHECKING:
-    from kvpoll.engines.watch.checks.ranks import Rank
 
 SAMPLED: Final = 1024
 """Each rank keeps the times of so many requests: those with the lowest hashes, as its peers do."""
+
+MATCHED: Final = (("room", "room"), ("lease", "read"), ("prefill's prompt", "decode's prompt"))
+"""The kinds of samples that belong together. Two requests can have one prompt, so that is last."""
 
 _STARTS: Final = re.compile(rb'.{0,16}"(Admitted|Prompted)"')
 _GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
 
 Sample = dict[int, float]
-
-
-class Moment(NamedTuple):
-    """A time on the clock of one rank."""
-
-    rank: Rank
-    t: float
-
-    @property
-    def wall_s(self) -> float:
-        """What the wall clock of its host showed, in seconds since 1970."""
-        return self.rank.header.started + self.t
-
-    @property
-    def age_s(self) -> float:
-        """How long ago it was, counted from the latest that is known."""
-        return self.rank.t + self.rank.silent_s - self.t
-
-    def on(self, other: Rank) -> float:
-        """Return it as a time of another rank, which must be related."""
-        return other.t + other.silent_s - self.age_s
-
-    def as_json(self) -> dict[str, str]:
-        """Return its place and its time."""
-        header = self.rank.header
-        place = {"node": self.rank.name, "server": header.server, "host": header.host}
-        return {**place, "time": iso_time(self.wall_s)}
-
-
-def iso_time(wall_s: float) -> str:
-    """Format a wall clock in local time, with its offset."""
-    return datetime.fromtimestamp(wall_s).astimezone().isoformat(timespec="seconds")
 
 
 def relate(one: Rank, other: Rank, lead_s: float) -> None:
@@ -75,25 +43,25 @@ def relate(one: Rank, other: Rank, lead_s: float) -> None:
 
 def relate_unread(ranks: Sequence[Rank]) -> None:
     """Relate ranks before their files are read, by a quick pass over them. Raises BadInput."""
-    rooms, first_legs, second_legs = zip(*map(_samples, ranks), strict=True)
-    # Two requests can have one prompt, so the prompts relate only what the rooms have not.
-    for firsts, seconds in ((rooms, rooms), (first_legs, second_legs)):
+    samples = list(map(_samples, ranks))
+    for first, second in MATCHED:
+        firsts, seconds = ([each[kind] for each in samples] for kind in (first, second))
         for (one, other), leads_s in _leads(ranks, firsts, seconds):
-            relate(one, other, median_low(leads_s))
+            # Decode gets a lease after prefill has made it, so the quickest one is the most exact.
+            relate(one, other, min(leads_s) if first == "lease" else median_low(leads_s))
 
 
-def _samples(rank: Rank) -> tuple[Sample, Sample, Sample]:
-    """Return its rooms, the prompts that it has as prefill, and those that it has as decode."""
-    rooms: Sample = {}
-    first_legs: Sample = {}
-    second_legs: Sample = {}
+def _samples(rank: Rank) -> defaultdict[str, Sample]:
+    samples: defaultdict[str, Sample] = defaultdict(dict)
     for event in rank.source.preview(_STARTS):
         if isinstance(event, trace.Admitted):
-            _add(rooms, event.pair[0], event.t)
+            kind = ("read" if event.decode else "lease") if rank.header.pulls else "room"
+            _add(samples[kind], event.pair[0], event.t)
         elif isinstance(event, recording.Prompted):
+            kind = "decode's prompt" if event.leg == "decode" else "prefill's prompt"
             for digest in event.digests:
-                _add(second_legs if event.leg == "decode" else first_legs, digest, event.t)
-    return rooms, first_legs, second_legs
+                _add(samples[kind], digest, event.t)
+    return samples
 
 
 def _add(sample: Sample, key: int, t: float) -> None:

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.checks.clocks import Moment
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.spec.evidence import safety
 from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.trace import Pair, Violated
-
-if TYPE_CHECKING:
-    from kvpoll.engines.watch.checks.ranks import Rank
 
 LISTED_MAX: Final = 10_000
 """A finding lists so many requests, and only counts the rest."""

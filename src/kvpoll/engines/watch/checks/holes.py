@@ -11,8 +11,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from kvpoll.engines.watch.checks.clocks import Moment
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 
 COPY_S: Final = 10.0
 """The files of a live folder may have been copied this long after each other."""

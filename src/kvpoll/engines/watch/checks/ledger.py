@@ -12,10 +12,9 @@ from typing import Final
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.checks import causes, clocks
 from kvpoll.engines.watch.checks.causes import Diagnosis, Sides, end_of, rank_of
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.offers import Transfer
 from kvpoll.engines.watch.checks.outcomes import Outcome
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Recent
 
@@ -241,7 +240,9 @@ def _may_go_on(request: Request, diagnosis: Diagnosis) -> bool:
     decode = rank_of(request.decode[0])
     if decode.silent_s > causes.HANG_S or decode.has_exited:
         return False
-    return decode.header.pulls or diagnosis.result == "abandoned" or diagnosis.cause == causes.UNKNOWN
+    return (
+        decode.header.pulls or diagnosis.result == "abandoned" or diagnosis.cause == causes.UNKNOWN
+    )
 
 
 def _outcome(

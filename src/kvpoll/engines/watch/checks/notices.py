@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator
 from typing import Any, Final, NamedTuple
 
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.findings import Harm, New
 from kvpoll.engines.watch.checks.outcomes import Outage
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.report import Report
 from kvpoll.engines.watch.checks.waits import Silence, Wait
 from kvpoll.spec.messages import known_messages

@@ -12,8 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.watch.checks import causes
 from kvpoll.engines.watch.checks.causes import Result
-from kvpoll.engines.watch.checks.clocks import Moment, iso_time
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank, iso_time
 from kvpoll.spec.messages import LogMessage, known_messages
 
 LISTED_MAX: Final = 1000

@@ -6,11 +6,11 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from datetime import datetime
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.checks import monitors
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.files import Source
 from kvpoll.engines.watch.checks.holdings import Holdings
 from kvpoll.engines.watch.checks.offers import (
@@ -33,6 +33,38 @@ KEPT: Final = 2048
 """A rank remembers so many request ids, failed rooms and peers."""
 
 ENDS: Final = TERMINAL_POLLS | GONE
+
+
+class Moment(NamedTuple):
+    """A time on the clock of one rank."""
+
+    rank: Rank
+    t: float
+
+    @property
+    def wall_s(self) -> float:
+        """What the wall clock of its host showed, in seconds since 1970."""
+        return self.rank.header.started + self.t
+
+    @property
+    def age_s(self) -> float:
+        """How long ago it was, counted from the latest that is known."""
+        return self.rank.t + self.rank.silent_s - self.t
+
+    def on(self, other: Rank) -> float:
+        """Return it as a time of another rank, which must be related."""
+        return other.t + other.silent_s - self.age_s
+
+    def as_json(self) -> dict[str, str]:
+        """Return its place and its time."""
+        header = self.rank.header
+        place = {"node": self.rank.name, "server": header.server, "host": header.host}
+        return {**place, "time": iso_time(self.wall_s)}
+
+
+def iso_time(wall_s: float) -> str:
+    """Format a wall clock in local time, with its offset."""
+    return datetime.fromtimestamp(wall_s).astimezone().isoformat(timespec="seconds")
 
 
 class Fleet(Protocol):

@@ -9,14 +9,13 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from kvpoll.engines.watch.checks import clocks, report
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.files import Source, read_header, trace_names
 from kvpoll.engines.watch.checks.findings import Findings, New
 from kvpoll.engines.watch.checks.holes import holes_in
 from kvpoll.engines.watch.checks.ledger import Ledger
 from kvpoll.engines.watch.checks.offers import Offers, Party
 from kvpoll.engines.watch.checks.outcomes import Outcomes
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.waits import silences_of, waits_of
 from kvpoll.spec.trace import Violated
 

@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from kvpoll.engines.watch.checks.causes import Result
-from kvpoll.engines.watch.checks.clocks import Moment, iso_time
 from kvpoll.engines.watch.checks.findings import Finding, Harm
 from kvpoll.engines.watch.checks.holes import Hole
 from kvpoll.engines.watch.checks.outcomes import Group, Outage, Outcome
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank, iso_time
 from kvpoll.engines.watch.checks.waits import Silence, Wait
 from kvpoll.engines.watch.recording import Header
 from kvpoll.spec.conclusion import Conclusion

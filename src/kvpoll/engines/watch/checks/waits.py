@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvpoll.engines.watch.checks.clocks import Moment
 from kvpoll.engines.watch.checks.offers import Transfer
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 
 LISTED_AFTER_S: Final = 10.0
 """A shorter wait or silence is not listed."""
