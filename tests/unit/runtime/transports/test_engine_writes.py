@@ -224,7 +224,7 @@ def test_a_retired_peer_fails_what_waits_and_watches_what_flies(
 
 
 def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(
-    scenes: Callable[..., Scene],
+    scenes: Callable[..., Scene], caplog: pytest.LogCaptureFixture
 ) -> None:
     scene = scenes()
     held, queued = scene.put("stuck 1"), scene.put("lands 2")
@@ -232,6 +232,7 @@ def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(
     began = time.monotonic()
     scene.transport.close()
     assert time.monotonic() - began < 2
+    assert "could not be shut down (a transfer has not ended)" in caplog.text
     assert scene.transport.poll(held) == Progress("failed", False, "the transport is closed")
     assert scene.transport.poll(queued) == Progress("failed", True, "the transport is closed")
     assert scene.peer.holds == 1
