@@ -13,6 +13,7 @@ from support.recordings import (
     copy_with_skew,
 )
 
+from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.checks import causes
 from kvpoll.engines.watch.recorder.sglang_events import SglangEvents
 from kvpoll.sim.inputs.scenario import find
@@ -125,6 +126,22 @@ def test_a_lease_that_comes_late_does_not_hide_that_its_prefill_was_killed(tmp_p
     decode.at(10.1).read("late", is_complete=False)
     decode.at(20.0)
     assert groups(checked(tmp_path)) == [("failed", "prefill-stopped", 1)]
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_the_copy_with_which_vllm_gives_a_lease_back_is_no_further_request(has_arrived, tmp_path):
+    story = VllmStory(tmp_path)
+    story.prefill.at(1.0).leased("lease")
+    decode = story.decodes[0].at(1.1)
+    if has_arrived:
+        decode.arrived("real", "p", "lease")
+        decode.reads("real")
+        decode.read("real", is_complete=False)
+    decode.arrived("copy", "p", "lease")
+    decode.ended("copy", recording.GIVEN_BACK)
+    story.prefill.at(1.2).lease_ended("lease", has_expired=False)
+    expected = ("failed", "transfer-failed", 1) if has_arrived else ("abandoned", "aborted", 1)
+    assert groups(checked(story.until(10))) == [expected]
 
 
 def unfound(story, t, room, error="503, not fully registered"):

@@ -57,8 +57,13 @@ READ_FAILED: Final = "read_failed"
 HANDSHAKE_FAILED: Final = "handshake_failed"
 READ_DECLINED: Final = "read_declined"
 ABORTED: Final = "aborted"
+GIVEN_BACK: Final = "given_back"
 NEEDED_NO_KV: Final = "needed_no_kv"
-"""The values of ``Stepped.cause`` in vLLM. In SGLang it is the engine's own message."""
+"""The values of ``Stepped.cause`` in vLLM. In SGLang it is the engine's own message.
+
+``GIVEN_BACK`` ends the copy of a request with which vLLM only releases its lease. That follows any
+request that has got no answer, whether or not the scheduler has seen it.
+"""
 
 Role = Literal["prefill", "decode", "both", "bootstrap"]
 

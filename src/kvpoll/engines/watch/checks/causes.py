@@ -33,6 +33,7 @@ NO_OUTAGE: Final = frozenset({PREFILL_STOPPED, DECODE_STOPPED, PREFILL_ABORT, PI
 
 OF_VLLM: Final = {
     recording.ABORTED: ABORTED,
+    recording.GIVEN_BACK: ABORTED,
     recording.LEASE_EXPIRED: LEASE_EXPIRED,
     recording.LEASE_MAY_HAVE_EXPIRED: LEASE_EXPIRED,
     recording.READ_FAILED: "transfer-failed",

@@ -40,8 +40,9 @@ class Request:
             return False
         rank = rank_of(leg)
         side = self.decode if leg.role == "receiver" else self.prefill
-        is_other_server = side and rank_of(side[0]).engine != rank.engine
-        return not is_other_server and all(other.rank is not rank for other in side)
+        if side and (rank_of(side[0]).engine, rank_of(side[0]).dp) != (rank.engine, rank.dp):
+            return False
+        return all(other.rank is not rank for other in side)
 
 
 class Ledger:
@@ -155,7 +156,7 @@ class Ledger:
             outcome = self._moved(request)
         elif all(leg.end in ("", "Success") for leg in (*request.prefill, *request.decode)):
             return None
-        else:
+        elif request.prefill or decisive[0].cause != recording.GIVEN_BACK:
             sides = self._sides(request)
             bootstraps = [rank for rank in self._ranks if rank.role == "bootstrap"]
             diagnosis = causes.diagnose(sides, bootstraps)

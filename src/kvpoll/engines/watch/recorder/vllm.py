@@ -202,9 +202,8 @@ class Watcher:
         engine = str(params.get("remote_engine_id"))
         remote_id = str(params.get("remote_request_id"))
         self.recorder.add(VllmEvents.arrived, request.request_id, engine, remote_id)
-        # When a client leaves, vLLM sends a copy of its request only to end the lease.
         if request.abort_immediately:
-            self.recorder.add(VllmEvents.ended, request.request_id, recording.ABORTED)
+            self.recorder.add(VllmEvents.ended, request.request_id, recording.GIVEN_BACK)
             return
         lease = (engine, remote_id, str(params.get("remote_blocks_expiry_time")))
         load = Load(request, lease)
