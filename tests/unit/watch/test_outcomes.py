@@ -144,6 +144,17 @@ def test_the_copy_with_which_vllm_gives_a_lease_back_is_no_further_request(has_a
     assert groups(checked(story.until(10))) == [expected]
 
 
+def test_the_leases_that_decode_keeps_for_a_next_turn_need_no_reader(tmp_path):
+    story = VllmStory(tmp_path)
+    for number in range(8):
+        story.answer(1.0 + 5 * number, f"r{number}")
+        story.decodes[0].at(2.0 + 5 * number).leased(f"turn{number}")
+    for number in range(6):
+        story.decodes[0].at(200.0).lease_ended(f"turn{number}", has_expired=True)
+    report = checked(story.until(210))
+    assert (report.verdict, report.groups, report.waits) == ("holds", [], [])
+
+
 def unfound(story, t, room, error="503, not fully registered"):
     """Both sides get a request, and decode gives up looking prefill up after 15 s."""
     story.prefill.at(t).opened(room, BOOTSTRAPPING, room, f"r{room}", "")

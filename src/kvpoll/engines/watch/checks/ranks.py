@@ -200,6 +200,9 @@ class Rank:
         if self.role == "both":
             self._take_role("decode" if event.decode else "prefill")
         self.request_ids.remember(event.pair, event.rid)
+        # With bidirectional transfers, vLLM's decode leases its blocks in case a next turn comes.
+        if self.role == "decode" and not event.decode:
+            return
         transfer = self._transfer(event.pair)
         transfer.admitted = event
         transfer.role = "receiver" if event.decode else "sender"
