@@ -3,9 +3,10 @@
 import re
 from pathlib import Path
 
-from support.recordings import DEAD_SESSION, SglangStory
+from support.recordings import DEAD_SESSION, Recorded, SglangStory, late_write
 
 from kvpoll.engines.watch.checks import Recordings, metrics, notices
+from kvpoll.engines.watch.recorder.sglang_events import SglangEvents
 
 ROOT = Path(__file__).parents[3]
 
@@ -78,6 +79,15 @@ def test_a_retired_rank_is_noticed_but_has_no_metric(tmp_path):
     followed.wait(20)
     assert followed.kinds == ["silent_rank"]
     assert followed.values("silent_rank_request_age_seconds") == []
+
+
+def test_the_incident_of_a_pair_that_was_replaced_long_ago_is_old(tmp_path):
+    late_write(tmp_path / "old").until(45)
+    Recorded(tmp_path, "decode", SglangEvents("d:2", "receiver"), began_t=5000.0).at(5045)
+    followed = Followed(tmp_path)
+    followed.live.clear()
+    followed.wait(1)
+    assert min(followed.values("finding_age_seconds")) > 5000
 
 
 def test_a_gap_is_noticed_and_ages(tmp_path):

@@ -87,6 +87,27 @@ def test_following_loses_nothing_while_files_are_compressed_and_deleted(tmp_path
     assert len(list(tmp_path.iterdir())) == 8
 
 
+def test_a_folder_that_grows_during_its_check_is_no_hole(tmp_path):
+    story = SglangStory(tmp_path)
+    busy(story, 1, 10)
+
+    def grow(*_):
+        """Only prefill begins a new file."""
+        if story.prefill.events.t < 20:
+            story.prefill.files.close()
+            busy(story, 12, 40)
+
+    report = Recordings([str(tmp_path)], progress=grow).finish()
+    assert (report.verdict, report.moved) == ("holds", 10)
+
+
+def test_reads_of_leases_whose_end_is_never_recorded_are_a_hole(tmp_path):
+    story = VllmStory(tmp_path)
+    story.prefill.at(1.0).leased("lease")
+    story.read(1.1, 1.2, "r", "lease")
+    assert holes(checked(story.until(60))) == [("blind", "P0")]
+
+
 def test_a_rolling_restart_is_no_hole_and_needs_no_silent_rank(tmp_path):
     story = VllmStory(tmp_path)
     busy(story, 1, 20)

@@ -53,7 +53,8 @@ def played(folder, letters):
         (".xxxxxx.", [(6, False)]),
         (".x.x.x.x.x.x..", [(6, True)]),
         (".x.x.x.x.x.....", [(5, False)]),
-        (".xxxxx.xxxxx", [(5, False), (5, True)]),
+        (".xxxxx.xxxxx", [(10, True)]),
+        (".xxxxx" + "." * 60 + "xxxxx", [(5, False), (5, True)]),
     ],
 )
 def test_an_outage_needs_transfers_that_keep_failing(letters, outages, tmp_path):

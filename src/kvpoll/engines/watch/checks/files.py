@@ -7,6 +7,7 @@ import contextlib
 import gzip
 import io
 import json
+import math
 import os
 import re
 import zlib
@@ -19,7 +20,7 @@ import msgspec
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.recording import Header
 from kvpoll.spec import file_limits
-from kvpoll.spec.file_access import is_gzipped, note_input, refuse_wide_text
+from kvpoll.spec.file_access import has_gzip_name, is_gzipped, note_input, refuse_wide_text
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import EVENTS, Marked
 
@@ -128,12 +129,22 @@ class Source:
         self._offset = 0
         self._line = 0
         self._t = 0.0
+        self._end_offset = math.inf
 
     def add(self, path: Path, header: Header) -> None:
         """Add a file. Of two copies, the longer one counts."""
         other = self._files.get(header.number)
         if header.number >= self._number and (other is None or _size(path) > _size(other[0])):
             self._files[header.number] = path, header.follows_t
+
+    def mark_end(self) -> None:
+        """Read no further than the last file reaches now.
+
+        Otherwise a long check of a live folder would end early only for the ranks that have begun
+        a new file meanwhile.
+        """
+        path, _ = self._files[max(self._files)]
+        self._end_offset = math.inf if has_gzip_name(path) else _size(path) or math.inf
 
     @property
     def unread_bytes(self) -> int:
@@ -171,6 +182,8 @@ class Source:
             with _open_current(path) as file:
                 file.seek(self._offset)
                 for line in file_limits.TRACE_LINE.lines(file, path):
+                    if not is_complete and self._offset >= self._end_offset:
+                        return
                     event = _decode(line)
                     if event is None and not line.endswith(b"\n") and not is_complete:
                         return  # The rest of this line may still come.

@@ -78,7 +78,7 @@ class Ledger:
             {
                 transfer.request
                 for rank in self._ranks
-                if rank.silent_s < causes.HANG_S and not rank.has_exited
+                if rank.is_recording
                 for transfer in rank.open.values()
                 if transfer.request
             }
@@ -102,9 +102,10 @@ class Ledger:
             request = Request()
             uses.append(request)
             del uses[:-USES_MAX]
-        elif first := (request.prefill or request.decode)[0].admitted:
+        else:
             other = (request.prefill or request.decode)[0]
-            clocks.relate(rank_of(other), rank_of(transfer), transfer.admitted.t - first.t)
+            assert other.admitted is not None
+            clocks.relate(rank_of(other), rank_of(transfer), transfer.admitted.t - other.admitted.t)
         (request.decode if is_decode else request.prefill).append(transfer)
         transfer.request = request
 

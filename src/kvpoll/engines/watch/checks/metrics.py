@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.engines.watch.checks.ranks import Rank
+from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.report import Report
 from kvpoll.spec.source import BadInput
 
@@ -41,6 +41,10 @@ def _place(rank: Rank) -> tuple[str, str]:
     return rank.header.server, rank.header.host
 
 
+def _age_s(moment: Moment) -> float:
+    return moment.age_s + moment.rank.behind_s
+
+
 def _recording(report: Report) -> Samples:
     roles = Counter(rank.role for rank in report.recording)
     # An engine of vLLM with the role kv_both has no side before its first request.
@@ -59,13 +63,13 @@ def _outages(report: Report) -> Samples:
 def _findings(report: Report) -> Samples:
     for finding in report.findings:
         latest = finding.latest
-        yield (finding.kind.name, finding.kind.harm, *_place(latest.rank)), latest.age_s
+        yield (finding.kind.name, finding.kind.harm, *_place(latest.rank)), _age_s(latest)
 
 
 def _silences(report: Report) -> Samples:
     for silence in report.silences:
         if silence.needed and not silence.successor:
-            yield _place(silence.rank), silence.needed.age_s
+            yield _place(silence.rank), _age_s(silence.needed)
 
 
 FAMILIES: Final = (
@@ -101,7 +105,7 @@ FAMILIES: Final = (
         "hole_age_seconds",
         ("kind", *PLACE),
         "Time since a hole in the recordings last showed.",
-        lambda report: (((h.kind, *_place(h.rank)), h.latest.age_s) for h in report.holes),
+        lambda report: (((h.kind, *_place(h.rank)), _age_s(h.latest)) for h in report.holes),
         min,
     ),
     Family("recording_ranks", ("role",), "Ranks whose recordings grow.", _recording),

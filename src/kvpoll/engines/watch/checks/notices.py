@@ -15,6 +15,9 @@ from kvpoll.spec.messages import known_messages
 BLIND_AFTER: Final = 256
 """So many transfers may succeed before the first request of a deployment has finished."""
 
+GAP_NOTICE_S: Final = 600.0
+"""A rank that keeps losing events gets one notice in this time."""
+
 CONSEQUENCES: Final = {
     "likely": "may have got wrong KV",
     "possible": "cannot be ruled out",
@@ -98,7 +101,7 @@ class Notices:
 
 def _all_in(report: Report) -> Iterator[tuple[Hashable, Notice]]:
     for outage in report.outages:
-        yield outage, _of_outage(outage)
+        yield (outage, outage.relapses), _of_outage(outage)
         if outage.recovered:
             sentence = f"{pair_in_words(outage.first.prefill, outage.first.decode)} serves again"
             notice = Notice("recovered", outage.recovered, sentence, details=outage.as_json())
@@ -112,7 +115,8 @@ def _all_in(report: Report) -> Iterator[tuple[Hashable, Notice]]:
     for hole in report.holes:
         if hole.kind != "blind" or hole.rank.seen["success"] > BLIND_AFTER:
             moment = hole.latest if hole.latest.rank is hole.rank else hole.rank.end
-            yield (hole.kind, hole.rank, hole.rank.gaps), Notice("hole", moment, hole.text)
+            period = hole.latest.t // GAP_NOTICE_S if hole.kind == "gap" else 0
+            yield (hole.kind, hole.rank, period), Notice("hole", moment, hole.text)
 
 
 def _of_outage(outage: Outage) -> Notice:

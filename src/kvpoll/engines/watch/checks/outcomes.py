@@ -25,6 +25,9 @@ WINDOW: Final = 10
 It ends with the first success, or with as many in a row if some have succeeded in between.
 """
 
+RELAPSE_S: Final = 60.0
+"""If a pair fails again this soon, it is the same outage."""
+
 ONE_SIDED_S: Final = 10.0
 """Requests that no decode has recorded must have come over this long. Clients may leave at once."""
 
@@ -98,6 +101,7 @@ class Outage:
 
     opening_cause: the most frequent cause when it was recognized.
     recovered: when the pair served again.
+    relapses: how often it has failed again soon after that.
     """
 
     first: Outcome
@@ -105,6 +109,7 @@ class Outage:
     causes: Counter[str] = field(default_factory=Counter)
     opening_cause: str = ""
     recovered: Moment | None = None
+    relapses: int = 0
 
     @property
     def cause(self) -> str:
@@ -115,8 +120,7 @@ class Outage:
     def is_ongoing(self) -> bool:
         """Whether the pair has not served since, and both servers still record."""
         ranks = [rank for rank in (self.latest.prefill, self.latest.decode) if rank]
-        is_live = all(rank.silent_s < causes.HANG_S and not rank.has_exited for rank in ranks)
-        return is_live and self.recovered is None
+        return self.recovered is None and all(rank.is_recording for rank in ranks)
 
     def add(self, outcome: Outcome) -> None:
         """Count one more failure."""
@@ -177,21 +181,27 @@ class _Pair:
         self._by_dp: defaultdict[tuple[int, int], _Window] = defaultdict(_Window)
 
     def add(self, outcome: Outcome, dp_ranks: tuple[int, int]) -> None:
+        outage = self._outage
         if outcome.result == "moved":
             self._whole.succeed()
             if dp_ranks in self._by_dp:
                 self._by_dp[dp_ranks].succeed()
-            if self._outage and not any(w.is_failing for w in (self._whole, *self._by_dp.values())):
-                self._outage.recovered = outcome.ended
-                self._outage = None
+            windows = (self._whole, *self._by_dp.values())
+            if outage and not outage.recovered and not any(each.is_failing for each in windows):
+                outage.recovered = outcome.ended
             return
         failures = self._whole.fail(outcome)
         if failures:
             self._by_dp.clear()
         else:
             failures = self._by_dp[dp_ranks].fail(outcome)
-        if self._outage:
-            self._outage.add(outcome)
+        if outage and not outage.recovered:
+            outage.add(outcome)
+        elif failures and outage and outage.recovered and outage.recovered.age_s < RELAPSE_S:
+            outage.recovered = None
+            outage.relapses += 1
+            for failure in failures:
+                outage.add(failure)
         elif failures:
             self._outage = _begin(failures, self._outages)
 

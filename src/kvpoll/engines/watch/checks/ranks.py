@@ -32,6 +32,8 @@ from kvpoll.spec.vocabulary import TERMINAL_POLLS
 KEPT: Final = 2048
 """A rank remembers so many request ids, failed rooms and peers."""
 
+SILENT_S: Final = 10.0
+
 ENDS: Final = TERMINAL_POLLS | GONE
 
 
@@ -95,6 +97,7 @@ class Rank:
     * related, origin: the ranks that share requests with it, also through others, and its time 0
       on their common clock.
     * silent_s: for how long it is known to have recorded nothing.
+    * behind_s: how much longer that is by the wall clocks of unrelated ranks. No verdict uses it.
     * paired: how many requests have got their KV here, and are in a peer's recording too.
     * seen: how often it has recorded a "success", a "write" and a "release".
     * addressed: by peer, when it last exchanged an offer.
@@ -128,6 +131,7 @@ class Rank:
         self.related: list[Rank] = [self]
         self.origin = self.header.started
         self.silent_s = 0.0
+        self.behind_s = 0.0
         self.has_exited = False
         self.gaps = 0
         self.gap_t = -math.inf
@@ -169,6 +173,11 @@ class Rank:
         """The end of what has been read."""
         return Moment(self, self.t)
 
+    @property
+    def is_recording(self) -> bool:
+        """Whether it is neither silent nor has exited."""
+        return self.silent_s + self.behind_s < SILENT_S and not self.has_exited
+
     def look(self) -> None:
         """Find out whether its files have grown. Raises BadInput."""
         self._events = self.source.events()
@@ -190,6 +199,7 @@ class Rank:
 
     def add_of_peer(self, receipt: Receipt, offer: Offer, done: Activity | Commit) -> None:
         """Have checked what a peer has done with pages of this rank."""
+        self.seen["success"] += isinstance(done, Commit)
         self.holdings.add(receipt, offer, done)
 
     def _check(self, event: Any) -> None:

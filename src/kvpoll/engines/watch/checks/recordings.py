@@ -124,8 +124,10 @@ class Recordings:
                 parts = (self._name, self._offers, self._ledger, self._add)
                 new.append(Rank(self._sources[key], *parts))
             self._sources[key].add(path, header)
+        self.ranks += new
+        for rank in self.ranks:
+            rank.source.mark_end()
         if new:
-            self.ranks += new
             clocks.relate_unread(new)
             self._limit_period(new)
 
@@ -158,12 +160,25 @@ class Recordings:
     def _measure_silences(self) -> None:
         """Compare each rank with those related to it, unless it has been seen to grow."""
         idle_s = {rank: self._now_s - grew_s for rank, grew_s in self._grew_s.items()}
-        for related in {id(rank.related): rank.related for rank in self.ranks}.values():
+        for related in self._groups():
             begun = [rank for rank in related if rank.t >= rank.first_t] or related
             now = max(rank.origin + rank.t + idle_s[rank] for rank in begun)
             for rank in related:
                 is_followed = rank in self._followed
                 rank.silent_s = idle_s[rank] if is_followed else now - rank.origin - rank.t
+
+    def _compare_wall_clocks(self) -> None:
+        """Nothing else shows that ranks have stopped long before others that are unrelated."""
+        ends_s = {
+            id(related): max(rank.end.wall_s + rank.silent_s for rank in related)
+            for related in self._groups()
+        }
+        now_s = max(ends_s.values(), default=0.0)
+        for rank in self.ranks:
+            rank.behind_s = 0.0 if rank in self._followed else now_s - ends_s[id(rank.related)]
+
+    def _groups(self) -> list[list[Rank]]:
+        return list({id(rank.related): rank.related for rank in self.ranks}.values())
 
     def _add(self, found_on: Rank, violated: Violated) -> None:
         if violated.t < found_on.since_t:
@@ -198,7 +213,8 @@ class Recordings:
     def report(self) -> report.Report:
         """Return what has been found so far."""
         ranks = self.ranks
-        silences = silences_of(ranks, self._followed)
+        self._compare_wall_clocks()
+        silences = silences_of(ranks)
         waits = waits_of(ranks, silences)
         current = [rank for rank in ranks if rank.t >= rank.since_t]
         return report.Report(

@@ -56,8 +56,7 @@ class Report:
     @property
     def recording(self) -> list[Rank]:
         """The processes that were still recording at the end."""
-        silent = {silence.rank for silence in self.silences}
-        return [rank for rank in self.current if rank not in silent and not rank.has_exited]
+        return [rank for rank in self.current if rank.is_recording]
 
     @property
     def until(self) -> Moment | None:
@@ -158,7 +157,7 @@ class Report:
         return {
             "format": "watch",
             "verdict": self.verdict,
-            "since": self.since and iso_time(self.since),
+            "since": None if self.since is None else iso_time(self.since),
             "until": self.until and iso_time(self.until.wall_s),
             "requests": {**self.requests, "open": self.still_open},
             "outages": [outage.as_json() for outage in self.outages],

@@ -5,14 +5,14 @@ Overload and one long step look like a hang, so only the operator can tell them 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.watch.checks.offers import Transfer
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
 
 LISTED_AFTER_S: Final = 10.0
-"""A shorter wait or silence is not listed."""
+"""A shorter wait is not listed."""
 
 AWAITED_BY_SENDER: Final = {
     "Bootstrapping": "decode's pages",
@@ -76,21 +76,13 @@ class Silence(NamedTuple):
         return {**self.rank.end.as_json(), "for_s": self.for_s, "successor": self.successor}
 
 
-def silences_of(ranks: Sequence[Rank], followed: Collection[Rank]) -> list[Silence]:
-    """Return the silent ranks. followed: those whose files have been seen to grow."""
-    # Ranks that share no request can be compared only by their wall clocks.
-    now_s = max((rank.end.wall_s + rank.silent_s for rank in ranks), default=0.0)
-    groups = {id(rank.related): rank.related for rank in ranks}
-    behind_s = {
-        key: now_s - max(rank.end.wall_s + rank.silent_s for rank in related)
-        for key, related in groups.items()
-    }
+def silences_of(ranks: Sequence[Rank]) -> list[Silence]:
+    """Return the silent ranks."""
     silences = []
     for index, rank in enumerate(ranks):
-        for_s = rank.silent_s + (0.0 if rank in followed else behind_s[id(rank.related)])
-        if for_s >= LISTED_AFTER_S and not rank.has_exited:
+        if not rank.is_recording and not rank.has_exited:
             later = (other.name for other in ranks[index + 1 :] if _place(other) == _place(rank))
-            silences.append(Silence(rank, for_s, next(later, None)))
+            silences.append(Silence(rank, rank.silent_s + rank.behind_s, next(later, None)))
     return silences
 
 
