@@ -1,15 +1,16 @@
 """``kvpoll doctor``: tests this machine's transports, or with --peer the path to a prefill.
 
-With --hosts it continues in ``doctor_hosts``.
+With --hosts it continues in ``doctor_hosts``, and with --pair in ``doctor_pair``.
 """
 
 from __future__ import annotations
 
 import argparse
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from kvpoll.commands import doctor_hosts
+from kvpoll.commands import doctor_hosts, doctor_pair
 from kvpoll.commands.doctor_hosts import read_options, read_secret, show_leads
 from kvpoll.commands.options import Parser, lasting
 from kvpoll.commands.screen import Screen
@@ -28,12 +29,14 @@ DEFAULTS: Final = ("shm", "tcp")
 
 LIMIT_S: Final = 60.0
 
+PEER_FLAGS: Final = ("secret-file", "host", "advertise", "options")
+
 
 def add(parser: Parser) -> None:
     """Declare the options of ``kvpoll doctor``."""
     parser.exit_status = (
         "Exit status: 1 if a named transport fails (without names, shm or tcp), "
-        "or a step of --peer or --hosts; 4 if such a step is skipped or unproven."
+        "or a step of --peer, --hosts or --pair; 4 if such a step is skipped or unproven."
     )
     parser.add_argument(
         "names",
@@ -46,7 +49,10 @@ def add(parser: Parser) -> None:
         metavar="S",
         type=lasting,
         default=LIMIT_S,
-        help="timeout for each transport, or with --hosts for each wait, in seconds (default: 60)",
+        help=(
+            "timeout for each transport, with --hosts for each wait, or with --pair for the whole "
+            "check, in seconds (default: 60)"
+        ),
     )
     parser.add_argument(
         "--peer",
@@ -79,20 +85,33 @@ def add(parser: Parser) -> None:
         "--options", metavar="JSON", help="with --peer or --hosts: the transport's options"
     )
     doctor_hosts.add(parser)
+    doctor_pair.add(parser)
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the checks, print the results, and return the exit status."""
+    if arguments.pair:
+        others = _given(arguments, ("peer", "hosts", *PEER_FLAGS, *doctor_hosts.FLAGS))
+        if unused := [*arguments.names, *others]:
+            raise BadInput(f"--pair uses only the servers' HTTP APIs; leave out {unused[0]}")
+        return doctor_pair.act(arguments, screen)
+    if unused := _given(arguments, doctor_pair.FLAGS):
+        raise BadInput(f"{unused[0]} needs --pair PREFILL_URL DECODE_URL")
     if arguments.hosts:
         return doctor_hosts.act(arguments, screen)
     flags = doctor_hosts.FLAGS
-    if any(getattr(arguments, flag.replace("-", "_")) is not None for flag in flags):
+    if _given(arguments, flags):
         raise BadInput(f"--{', --'.join(flags)} need --hosts PREFILL DECODE")
     if arguments.peer is not None:
         return _check_peer(arguments, screen)
-    if any((arguments.secret_file, arguments.host, arguments.advertise, arguments.options)):
+    if _given(arguments, PEER_FLAGS):
         raise BadInput("--secret-file, --host, --advertise and --options need --peer HOST:PORT")
     return _check_transports(arguments, screen)
+
+
+def _given(arguments: argparse.Namespace, flags: Sequence[str]) -> list[str]:
+    values = vars(arguments)
+    return [f"--{flag}" for flag in flags if values[flag.replace("-", "_")] is not None]
 
 
 def _check_transports(arguments: argparse.Namespace, screen: Screen) -> int:

@@ -62,7 +62,7 @@ VERBS: Final = {
     ),
     "up": "Start a local cluster of real processes under load, watch it and inject faults.",
     "serve": "Run the bootstrap server, where prefill ranks register and decode ranks find them.",
-    "doctor": "Test the transports of this machine, or qualify the KV path between two hosts.",
+    "doctor": "Test this machine's transports, the KV path between two hosts, or a running pair.",
     "convert": "Write a file of an earlier release in today's format.",
     "bench": "Benchmark kvpoll against comparable tools on this machine (needs a checkout).",
 }

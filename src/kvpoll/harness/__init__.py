@@ -9,7 +9,8 @@ Each line is one use, with its files in reading order:
 * ``kvpoll run --engine``: ``engine_run`` starts two ``servers`` of vLLM or SGLang on the CPU.
   ``incident`` plays a scenario on them, and ``incident_result`` holds what it found.
 * ``kvpoll doctor``: ``transport_check`` tests one transport, ``peer_check`` the path to a running
-  prefill engine, and ``qualification`` the path between two hosts.
+  prefill engine, ``qualification`` the path between two hosts, and ``pair_check`` two running
+  servers through HTTP.
 
 ``workers`` (child processes that serve calls) and ``signals`` are shared by these and by the tests.
 

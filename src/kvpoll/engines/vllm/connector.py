@@ -393,9 +393,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self, request: Request, block_ids: Sequence[list[int]]
     ) -> tuple[bool, vllm_params.Json | None]:
         self.snapshots.note_change()
+        is_loaded = self.loads.has_loaded(request.request_id)
         if self.loads.finish(request.request_id):
             return True, None
-        return self.sends.finish(request, block_ids, self.bootstrap)
+        keeps_blocks, for_decode = self.sends.finish(request, block_ids, self.bootstrap)
+        report = vllm_params.load_report(request.kv_transfer_params, is_loaded)
+        return keeps_blocks, for_decode or report
 
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         self.loads.pool = gpu_block_pool

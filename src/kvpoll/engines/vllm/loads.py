@@ -78,6 +78,7 @@ class Load:
     * refusal: why the prompt must not be computed after a failed load, or "" if it may be.
     * offer: see ``WorkerMetadata.offers``.
     * is_token_decided: it has been decided and counted which server samples the first token.
+    * has_succeeded: the KV has arrived.
     """
 
     room: int
@@ -91,6 +92,7 @@ class Load:
     refusal: str = ""
     offer: Offer | str = "not_offered"
     is_token_decided: bool = False
+    has_succeeded: bool = False
 
 
 class Claimant(NamedTuple):
@@ -345,6 +347,10 @@ class Loads:
             if load is failed or load.first_sample is failed:
                 self.refuse(rid, failed.refusal)
 
+    def has_loaded(self, rid: str) -> bool:
+        """Return whether the KV of a request that has not finished has arrived."""
+        return rid in self.loads and self.loads[rid].has_succeeded
+
     def finish(self, rid: str) -> bool:
         """Forget a request. Returns whether vLLM must keep its blocks until they count as sent.
 
@@ -438,6 +444,7 @@ class Loads:
         load.state = LoadState.FAILED if has_failed else LoadState.WAITING
         if not has_failed:
             self._padding.after_load(rid, load.tokens, load.hit_blocks, load.window_blocks)
+            load.has_succeeded = True
             load.is_token_decided = True
             self.first_tokens.loaded(rid, load.offer)
 

@@ -41,6 +41,12 @@ FLOAT_EXACT_MAX: Final = 2**53
 
 DIGEST: Final = "kv_digest"
 
+REPORT_LOAD: Final = "report_load"
+LOADED: Final = "kv_loaded"
+"""If decode's request has the first key, its response has the second: whether it has used prefill's
+KV. A recomputed prompt gives the same answer, so ``kvpoll doctor --pair`` could not tell otherwise.
+"""
+
 ADDRESS_MAX: Final = 300
 """The longest HOST:PORT that is accepted, in characters."""
 
@@ -117,6 +123,11 @@ def of_samples(more_rooms: Sequence[int], early_token: int | None) -> Json:
     if early_token is not None:
         found["early_token"] = str(early_token)
     return found
+
+
+def load_report(given: object, is_loaded: bool) -> Json | None:
+    """Return the parameters of decode's response, if its request has asked for any."""
+    return {LOADED: is_loaded} if isinstance(given, dict) and given.get(REPORT_LOAD) else None
 
 
 def media(given: object) -> list[MediaItem] | None:

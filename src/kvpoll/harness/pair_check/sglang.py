@@ -1,0 +1,166 @@
+"""A pair of SGLang servers, which both get each request, as from SGLang's router.
+
+SGLang's decode never computes a prompt. So an answer shows that a transfer has completed, and the
+scores show whether its bytes were right.
+"""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections.abc import Sequence
+from typing import Any, Final
+
+from kvpoll.harness.pair_check.client import Failed, Late, Server, at_once, with_remedy
+from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, read_logprobs
+from kvpoll.harness.pair_check.prompts import Prompts, Tokens
+from kvpoll.spec.source import BadInput
+
+GENERATE: Final = "/generate"
+MODE: Final = "disaggregation_mode"
+BACKEND: Final = "disaggregation_transfer_backend"
+
+COMPARED: Final = (
+    "model_path",
+    "revision",
+    "weight_version",
+    "json_model_override_args",
+    "dtype",
+    "kv_cache_dtype",
+    "quantization",
+    "page_size",
+    "version",
+    BACKEND,
+)
+"""The settings that are shown as suspects if they differ. Others may hold secrets."""
+
+ROUTED_TOKENS: Final = 64
+
+
+class Sglang:
+    """An ``Engine``. ``infos`` has each server's ``/server_info``.
+
+    Raises BadInput if the servers are swapped, and Failed if one is not disaggregated.
+    """
+
+    def __init__(self, prefill: Server, decode: Server, infos: Sequence[dict[str, Any]]) -> None:
+        self.prefill = prefill
+        self.decode = decode
+        self._infos = infos
+        _check_modes((prefill, decode), infos)
+        of_prefill, of_decode = infos
+        self.description = decode.quote(
+            f"SGLang {of_decode.get('version', '')} with {of_decode.get(BACKEND)}, "
+            f"model {of_decode.get('served_model_name')}"
+        )
+        self.block_tokens = int(of_decode.get("page_size") or 1)
+        self.context_tokens = min(int(info.get("max_req_input_len") or 2048) for info in infos)
+        self.evidence = "SGLang's decode cannot compute a prompt"
+        self._bootstrap_host = f"[{prefill.host}]" if ":" in prefill.host else prefill.host
+        self._bootstrap_port = int(of_prefill["disaggregation_bootstrap_port"])
+        # Consecutive rooms go to different DP ranks of prefill.
+        self._rooms = itertools.count(1 + secrets.randbits(62))
+
+    def tokenize(self, text: str) -> Tokens:
+        if self._infos[0].get("skip_tokenizer_init"):
+            return []
+        body = {"model": self._infos[0].get("served_model_name"), "prompt": text}
+        return list(self.prefill.optional("/v1/tokenize", body).get("tokens", ()))
+
+    def serve(self, prompt: Tokens, decoy: Tokens | None = None) -> Answer:
+        _, of_decode = self._both(prompt, ANSWER_TOKENS)
+        with self.decode.reading(GENERATE):
+            rows = of_decode["output_token_logprobs"]
+            return Answer(prompt, [row[1] for row in rows], read_logprobs(row[0] for row in rows))
+
+    def score(self, prompt: Tokens, answer: Tokens) -> list[float]:
+        of_prefill, _ = self._both(prompt + answer, 1, logprob_start_len=len(prompt) - 1)
+        with self.prefill.reading(GENERATE):
+            rows = of_prefill["input_token_logprobs"][-len(answer) :]
+            return read_logprobs(row[0] for row in rows)
+
+    def _both(self, prompt: Tokens, count: int, **more: Any) -> list[dict[str, Any]]:
+        """Send a request to both servers, and return the ``meta_info`` of each."""
+        body = {
+            **_request(prompt, count),
+            "return_logprob": True,
+            "bootstrap_host": self._bootstrap_host,
+            "bootstrap_port": self._bootstrap_port,
+            "bootstrap_room": next(self._rooms),
+            **more,
+        }
+        try:
+            return at_once(lambda server: _generate(server, body), (self.prefill, self.decode))
+        except Failed as error:
+            raise with_remedy(error, self._explain_failed_transfer()) from None
+
+    def _explain_failed_transfer(self) -> str:
+        return (
+            f"Likely causes: decode cannot reach the bootstrap server at {self._bootstrap_host}:"
+            f"{self._bootstrap_port}, prefill's ranks are not registered there, or prefill cannot "
+            "write to this decode. Restarting prefill cures the last two if they follow a crash or "
+            f"a failed write. Run `kvpoll list races` on both logs.{self._differences()}"
+        )
+
+    def _differences(self) -> str:
+        of_prefill, of_decode = self._infos
+        found = [
+            f"{name} ({of_prefill.get(name)} and {of_decode.get(name)})"
+            for name in COMPARED
+            if of_prefill.get(name) != of_decode.get(name)
+        ]
+        return f" The servers differ in {self.decode.quote(', '.join(found))}." if found else ""
+
+    def explain_recomputation(self) -> str:
+        raise AssertionError("decode is given no decoy")
+
+    def explain_gap(self, answer: Answer, gap: float, gap_max: float) -> str:
+        if differences := self._differences():
+            return f"They likely have different weights or settings.{differences}"
+        return (
+            "They report the same model and settings, so the KV arrives wrong or incomplete, "
+            "or the files at that path differ."
+        )
+
+    def explain_hang(self, late: Late) -> str | None:
+        for server in (self.prefill, self.decode):
+            loads = server.optional("/v1/loads").get("loads")
+            with server.reading("/v1/loads"):
+                if not loads or any(load["num_running_reqs"] for load in loads):
+                    return None
+        return f"Neither server runs a request. {self._explain_failed_transfer()}"
+
+    def route(self, router: Server, prompts: Prompts) -> str:
+        try:
+            _generate(router, _request(prompts.draw(ROUTED_TOKENS), 2))
+        except Failed as error:
+            advice = f"Check its workers, and that it has bootstrap port {self._bootstrap_port}."
+            raise with_remedy(error, advice) from None
+        return "a routed request is answered, by whichever pair the router has chosen"
+
+
+def _check_modes(servers: Sequence[Server], infos: Sequence[dict[str, Any]]) -> None:
+    modes = [info[MODE] for info in infos]
+    if modes == ["decode", "prefill"]:
+        raise BadInput("the first URL is a decode server; give prefill's URL first")
+    for server, mode in zip(servers, modes, strict=True):
+        if mode != server.role:
+            raise Failed(
+                f"{server.role}'s --disaggregation-mode is {server.quote(mode)}; "
+                f"start it with --disaggregation-mode {server.role}"
+            )
+
+
+def _request(prompt: Tokens, count: int) -> dict[str, Any]:
+    sampling = {"temperature": 0, "max_new_tokens": count, "ignore_eos": True}
+    return {"input_ids": prompt, "sampling_params": sampling}
+
+
+def _generate(server: Server, body: dict[str, Any]) -> dict[str, Any]:
+    response = server.post(GENERATE, body)
+    with server.reading(GENERATE):
+        info = dict(response["meta_info"])
+        if info["finish_reason"]["type"] == "abort":
+            message = server.quote(info["finish_reason"].get("message"))
+            raise Failed(f"{server.role} has aborted the request: {message}")
+    return info
