@@ -10,20 +10,22 @@ function element(tag, className, ...children) {
   return made;
 }
 
-function describe(run, event, invariants) {
+/** `onPick` gets an event to which the user follows a link. */
+function describe(run, event, invariants, onPick) {
   const request = run.requests[event.request];
-  const where = [`${event.t.toFixed(6)} s`, `event ${event.index + 1} of ${run.events.length}`];
+  const clock = run.clockAt(event.t), host = run.hosts.get(event.node.name);
+  const where = [clock ? `${clock} UTC` : `${event.t.toFixed(6)} s`, ...(host ? [`host ${host}`] : []), `event ${event.index + 1} of ${run.events.length}`];
   if (request) where.push(request.name.startsWith("room ") ? request.name : `${request.name}, room ${request.room}`);
   const list = element("dl");
   const add = (heading, ...values) => values.length && list.append(element("dt", "", heading), element("dd", "", ...values));
   const [facts, rows] = event.detail, {invariant, label, type} = event.note, [lane] = event.node.lanes;
   const step = invariant && run.defectiveStepBefore(event);
   if (invariant && event.index !== run.first) add("Seen", label.replace(/^.*?: /, ""));
+  add("Leads to it", ...(event.leads ?? []).slice(0, OWNERS_MAX).map(lead => link(leadText(run, lead), () => onPick(lead.event))));
   if (Object.hasOwn(invariants, invariant)) add("Must hold", invariants[invariant]);
-  if (step) add(`Earlier, on ${step.node.name}`, ...step.detail[1].filter(row => canBreak(row, event)).map(row => tableRow(run, row)));
+  if (step) add(link(`Earlier, on ${step.node.name}`, () => onPick(step)), ...step.detail[1].filter(row => canBreak(row, event)).map(row => tableRow(run, row)));
   add("Row taken", ...rows.map(row => tableRow(run, row)));
   for (const [name, value] of facts) add(name, value);
-  add("Leads to it", ...(event.leads ?? []).slice(0, OWNERS_MAX).map(leadLine));
   if (event.node.lanes.length === 1) {
     const states = ["poll", "lease"].map(machine => run.stateAt(event.request, lane, machine, event.index));
     if (type !== "Stepped" && states[0]) add("State here", states.filter(Boolean).join(", lease "));
@@ -36,11 +38,18 @@ function describe(run, event, invariants) {
 /** The defects behind a run's main violation. */
 function describeCause({name, cause: {heading, items, remarks}}) {
   const list = element("ul", "", ...items.map(item => element("li", "", item)));
-  return element("div", "cause", element("b", "", `${name}. ${heading}:`), list, ...remarks.map(remark => element("div", "remark", remark)));
+  const made = element("details", "cause", element("summary", "", `${name}. ${heading}:`), list, ...remarks.map(remark => element("div", "remark", remark)));
+  return Object.assign(made, {open: true});
 }
 
-function leadLine({event, part}) {
-  return element("div", "", `${event.t.toFixed(4)} s, ${event.node.name}: ${event.note.label} (${part})`);
+function leadText(run, {event, part}) {
+  return `${run.clockAt(event.t)?.slice(11) ?? `${event.t.toFixed(4)} s`}, ${event.node.name}: ${event.note.label} (${part})`;
+}
+
+function link(text, onClick) {
+  const made = element("button", "link", text);
+  made.addEventListener("click", onClick);
+  return made;
 }
 
 /** A row of a table. Its defect is pointed out only if it can explain a violation of this run. */

@@ -54,7 +54,7 @@ class LanePainter {
     }
     pen.fillStyle = colour["fault-band"];
     for (const fault of this.run.faults) {
-      const extent = this.extent(fault, 6);
+      const extent = this.extent(fault, 10);
       for (const lane of extent ? fault.lanes.filter(lane => this.columns.has(lane)) : []) {
         pen.fillRect(this.columns.get(lane) * pane.laneWidth + 1, extent[0], pane.laneWidth - 2, extent[1]);
       }

@@ -27,6 +27,11 @@ function groupBy(items, keyOf) {
   return groups;
 }
 
+/** Whether an event is on one of these lanes, or of the whole network. */
+function isNear({node}, lanes) {
+  return !node.lanes.length || node.lanes.some(lane => lanes.has(lane));
+}
+
 /** Was this table row added by a defect that is to blame for the violation, or may be? */
 function canBreak([, , , , blamedFor], violation) {
   return blamedFor.includes(violation.note.invariant);
@@ -35,11 +40,12 @@ function canBreak([, , , , blamedFor], violation) {
 class Run {
   constructor(data) {
     Object.assign(this, {name: data.name, notices: data.notices, first: data.first, headline: data.headline, focus: data.focus, opening: data.opening});
-    Object.assign(this, {losses: data.losses, cause: data.cause});
+    Object.assign(this, {losses: data.losses, cause: data.cause, started: data.started});
+    this.hosts = new Map(Object.entries(data.hosts));
     this.lanes = data.lanes.map(([name, role]) => ({name, role}));
     this.requests = data.requests.map(([name, room, attempt, related]) => ({name, room, attempt, related}));
     const nodes = data.nodes.map(([name, lanes]) => ({name, lanes}));
-    const notes = data.notes.map(([type, label, tone, invariant]) => ({type, label, tone, invariant}));
+    const notes = data.notes.map(([type, label, tone, invariant, isLasting]) => ({type, label, tone, invariant, isLasting}));
     const {gap, node, request, note, detail} = data.events;
     let micros = 0;
     this.events = gap.map((step, index) => ({
@@ -55,6 +61,9 @@ class Run {
     this.links = data.links.map(([kind, source, target, begin, length, outcome]) => ({kind, source, target, outcome, ...lasting(begin, length)}));
     this.faults = data.faults.map(([lanes, ...when]) => ({lanes, ...lasting(...when)}));
     this.violations = this.events.filter(event => event.note.invariant);
+    this.troubles = this.events.filter(event => event.note.tone === "violation"); // with the steps that no row explains
+    this.blows = data.blows.map(index => this.events[index]);
+    this.harm = this.events[data.harm];
     this.downtimes = this.findDowntimes();
     this.unreleased = new Set(data.unreleased.map(String));
     for (const [index, leads] of Object.entries(data.leads)) {
@@ -68,6 +77,17 @@ class Run {
   isOpen(request, index) {
     const states = (this.spansOf.get(request) ?? []).filter(span => span.machine === "poll" && span.state !== "Retired");
     return [...states, ...this.holdsOf.get(request) ?? []].some(({begin, end}) => begin <= index && index < end);
+  }
+
+  /** The wall clock at a time of the run, as in "2027-01-06 05:41:58.123", or undefined. */
+  clockAt(t) {
+    const date = new Date((this.started ?? NaN) * 1000 + t * 1000);
+    return isNaN(date) ? undefined : date.toISOString().slice(0, -1).replace("T", " ");
+  }
+
+  /** A time as the page names it: by the wall clock if that is known. */
+  when(t) {
+    return this.clockAt(t) ? `${this.clockAt(t).slice(0, -4)} UTC` : formatSeconds(t);
   }
 
   isUnreleased(request, lane) {
@@ -91,27 +111,38 @@ class Run {
     return found;
   }
 
-  /** The events and lanes that pass the filters. A request brings its related requests and the faults around it. */
-  select({request, node, hiddenLanes, routine}) {
+  /** A request with its related ones, the names of the lanes that they use, and when. `hasShortSetup`: few events precede them. */
+  scopeOf(request) {
     const own = this.requests.findIndex(each => each.name === request);
     const requests = own < 0 ? [] : [own, ...this.requests[own].related];
-    let events = this.events, lanes = this.lanes.map((_, lane) => lane);
+    const wanted = new Set(requests), mine = this.events.filter(event => wanted.has(event.request));
+    const involved = new Set(mine.flatMap(event => event.node.lanes));
+    for (const link of this.links) {
+      const concerns = link.kind === "request" ? involved.has(link.source) : wanted.has(this.events[link.begin].request);
+      if (concerns) involved.add(link.source).add(link.target);
+    }
+    const setup = this.events.slice(0, mine[0]?.index ?? 0).filter(event => event.request === ALL && event.note.tone !== "routine" && isNear(event, involved));
+    return {
+      requests, names: [...involved].map(lane => this.lanes[lane].name), hasShortSetup: setup.length <= SETUP_MAX,
+      begin: mine[0]?.t ?? Infinity, end: mine.findLast(event => event.note.tone !== "routine")?.t ?? -Infinity,
+    };
+  }
+
+  /** The events and lanes that pass the filters. A request brings its related requests, and what its nodes do meanwhile in any of `runs`. */
+  select({request, node, hiddenLanes, routine, runs}) {
+    let events = this.events, lanes = this.lanes.map((_, lane) => lane), requests = [];
     if (node !== null) {
       ({events, lanes} = this.around(node));
     } else if (request !== null) {
-      const wanted = new Set(requests), mine = events.filter(event => wanted.has(event.request));
-      const involved = new Set(mine.flatMap(event => event.node.lanes));
-      for (const link of this.links) {
-        const concerns = link.kind === "request" ? involved.has(link.source) : wanted.has(events[link.begin].request);
-        if (concerns) involved.add(link.source).add(link.target);
-      }
-      const isNear = event => !event.node.lanes.length || event.node.lanes.some(lane => involved.has(lane));
-      const begin = mine[0]?.index ?? Infinity, end = mine.findLast(event => event.note.tone !== "routine")?.index ?? -1;
-      const setup = events.filter(event => event.index < begin && event.request === ALL && event.note.tone !== "routine" && isNear(event));
-      const from = setup.length <= SETUP_MAX ? 0 : begin;
-      const isContext = ({index, note, lead}) => lead || note.tone === "violation" || note.tone === "fault" || (from <= index && index <= end);
-      events = mine.length ? events.filter(event => event.request === ALL ? isNear(event) && isContext(event) : wanted.has(event.request)) : [];
-      lanes = lanes.filter(lane => involved.has(lane));
+      const scopes = runs.map(run => run.scopeOf(request)), names = new Set(scopes.flatMap(scope => scope.names));
+      ({requests} = scopes[runs.indexOf(this)]);
+      lanes = lanes.filter(lane => names.has(this.lanes[lane].name));
+      const wanted = new Set(requests), involved = new Set(lanes);
+      const from = scopes.every(scope => scope.hasShortSetup) ? -Infinity : Math.min(...scopes.map(scope => scope.begin));
+      const to = Math.max(...scopes.map(scope => scope.end));
+      const isContext = ({t, note, lead}) => lead || note.isLasting || (from <= t && t <= to);
+      const isShown = event => event.request === ALL ? isNear(event, involved) && isContext(event) : wanted.has(event.request);
+      events = requests.length ? events.filter(isShown) : [];
     }
     const isShown = lane => !hiddenLanes.has(this.lanes[lane].name);
     const isWanted = note => routine || note.tone !== "routine" || (node !== null && ABOUT_A_NODE.includes(note.type));

@@ -18,7 +18,7 @@ function tracksOf(run) {
     {name: "requests", colour: "quiet", events: firstEvents},
     {name: "succeeded", colour: "accent", events: results.get(false) ?? []},
     {name: "failed", colour: "ink", events: results.get(true) ?? []},
-    {name: "faults", colour: "fault", events: ofType("FaultBegan")},
+    {name: "faults", colour: "fault", events: run.blows},
     ...violations.map(([id, events]) => ({name: `${id} violated`, colour: "alarm", events})),
   ].filter(track => track.events.length);
 }
@@ -28,14 +28,15 @@ function overviewOf(run, onPick) {
   const start = run.events[0]?.t ?? 0;
   const duration = run.events.at(-1)?.t - start || 1;
   const binOf = event => Math.min(OVERVIEW_BINS - 1, Math.floor((event.t - start) / duration * OVERVIEW_BINS));
-  const ticks = Array.from({length: SCALE_STEPS + 1}, (_, step) => element("span", "", formatSeconds(start + duration * step / SCALE_STEPS)));
+  const timeOf = t => run.clockAt(t)?.slice(11, 19) ?? formatSeconds(t);
+  const ticks = Array.from({length: SCALE_STEPS + 1}, (_, step) => element("span", "", timeOf(start + duration * step / SCALE_STEPS)));
   const made = element("div", "tracks", element("b", "", "Overview"), element("div", "scale", ...ticks));
   for (const {name, colour, events} of tracksOf(run)) {
     const bins = [...groupBy(events, binOf)];
     const most = Math.max(...bins.map(([, inside]) => inside.length));
     const bars = bins.map(([bin, inside]) => {
       const bar = element("button");
-      bar.title = `${name}: ${inside.length}, from ${formatSeconds(inside[0].t)}. ${inside[0].node.name}: ${inside[0].note.label}`;
+      bar.title = `${name}: ${inside.length}, from ${timeOf(inside[0].t)}. ${inside[0].node.name}: ${inside[0].note.label}`;
       bar.tabIndex = -1; // hundreds of bars would bury the panes, and `n` reaches every violation
       bar.style.left = `${100 * bin / OVERVIEW_BINS}%`;
       bar.style.width = `${100 / OVERVIEW_BINS}%`;

@@ -24,6 +24,7 @@ from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
 from kvpoll.reports.viewer.leads import leads_of
+from kvpoll.reports.viewer.story import REGISTRATION, Story
 from kvpoll.reports.viewer.tally import Tally, tally_of
 from kvpoll.sim.campaigns.causes import Cause
 from kvpoll.sim.outcomes.cause_text import Paragraph, paragraph_of
@@ -33,13 +34,17 @@ from kvpoll.spec import trace
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.evidence.rendering import Remark
 from kvpoll.spec.invariants import INVARIANTS, Invariant
+from kvpoll.spec.invariants.catalogue import Severity, with_severity
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import IGNORED, Row
 from kvpoll.spec.tables import Key
 from kvpoll.spec.trace import Pair
 
 ASSETS: Final = Path(__file__).parent
-SCRIPTS: Final = ("model.js", "lanes.js", "detail.js", "pane.js", "overview.js", "main.js")
+SCRIPTS: Final = (
+    "model.js", "lanes.js", "detail.js", "pane.js", "overview.js", "story.js", "address.js",
+    "main.js",
+)  # fmt: skip
 
 FAULTS: Final = (trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.Healed)
 TROUBLE: Final = (
@@ -68,6 +73,9 @@ class Shown:
     about: the invariants that the scenario is about, the most important first.
     causes: what experiments have shown about the violations.
     tally: how the requests have ended, if the timeline may have only a part of them.
+    suffering: in a run without a violation, the event of a request that has failed or hung, and a
+    sentence about it.
+    started: the wall clock at time 0, in seconds since 1970. hosts: by node. Both if known.
     """
 
     name: str
@@ -82,6 +90,14 @@ class Shown:
     about: Sequence[str] = ()
     causes: Sequence[Cause] = ()
     tally: Tally | None = None
+    suffering: tuple[int, str] | None = None
+    started: float | None = None
+    hosts: Mapping[str, str] = field(default_factory=dict)
+
+    @cached_property
+    def story(self) -> Story:
+        """The turning points of the run."""
+        return Story(self.timeline)
 
     @cached_property
     def first_violations(self) -> dict[str, int]:
@@ -102,7 +118,8 @@ class Shown:
     def focus(self) -> Pair | None:
         """The request of the main violation, or else the one that the timeline suggests."""
         blamed = None if self.main_violation is None else self.timeline.blamed[self.main_violation]
-        return blamed or self.timeline.focus
+        suffering = self.timeline.pairs[self.suffering[0]] if self.suffering else None
+        return blamed or suffering or self.timeline.focus
 
     def blamed_for(self, defect: Defect) -> tuple[str, ...]:
         """Return the broken invariants that a defect has caused, or may have.
@@ -142,8 +159,8 @@ class Shown:
         return (self.tally or tally_of(self.timeline.events)).sentence()
 
     def headline(self) -> tuple[int | None, str]:
-        """The index of the main violation, else of the first unexplained step, else None; and a
-        sentence about it.
+        """The index of the main violation, else of the ``suffering``, else of the first unexplained
+        step, else None; and a sentence about it.
         """
         events = self.timeline.events
         if self.main_violation is not None:
@@ -152,6 +169,8 @@ class Shown:
             where = "" if event.node == "R" else f" on {event.node}"
             sentence = f"{what[0].upper()}{what[1:]}{where}: {self.evidence(event)}."
             return self.main_violation, sentence
+        if self.suffering:
+            return self.suffering
         for index, why in self.unexplained.items():
             return (
                 index,
@@ -193,6 +212,7 @@ def html(
         "request": request,
         "byOrder": by_order,
         "invariants": {name: each.sentence for name, each in runs[0].invariants.items()},
+        "outages": with_severity(Severity.OUTAGE),
         "looks": _looks(runs),
         "runs": [_run(shown, _common_defects(runs)) for shown in runs],
     }
@@ -283,6 +303,10 @@ def _run(shown: Shown, common_defects: set[str]) -> dict[str, Any]:
         "losses": shown.losses,
         "cause": cause._asdict() if (cause := shown.main_cause) else None,
         "focus": request.get(shown.focus, -1),
+        "blows": shown.story.blows,
+        "harm": shown.story.harm,
+        "started": shown.started,
+        "hosts": dict(shown.hosts),
         "lanes": list(timeline.roles.items()),
         "blamed": {index: request.get(pair, -1) for index, pair in timeline.blamed.items()},
         "leads": leads_of(timeline),
@@ -337,15 +361,21 @@ def _shapes(shown: Shown, lane: dict[str, int], request: dict[Pair | None, int])
             for hold in timeline.holds
             if hold.node in lane
         ],
-        "faults": [
-            [
-                sorted(lane[name] for name in {*each.struck, *each.severed}),
-                each.begin,
-                each.end - each.begin,
-            ]
-            for each in timeline.outages
-        ],
+        "faults": _shading(shown, lane),
     }
+
+
+def _shading(shown: Shown, lane: dict[str, int]) -> list[list[Any]]:
+    """[lanes, first event, length] of each fault while it acts."""
+    timeline = shown.timeline
+    shaded = [
+        ({*each.struck, *each.severed}, each.begin, each.end - each.begin)
+        for each in timeline.outages
+        if each.begin not in shown.story.armed
+    ]
+    for index in shown.story.strikes:
+        shaded.append(({*timeline.lanes_of(timeline.events[index].node)}, index, 0))
+    return [[sorted(lane[name] for name in names), *when] for names, *when in shaded]
 
 
 def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[list[Any]]:
@@ -381,14 +411,30 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
     return found
 
 
-def _note(shown: Shown, index: int) -> tuple[str, str, str, str]:
-    """(event type, label, tone, invariant id) of an event."""
+def _note(shown: Shown, index: int) -> tuple[str, str, str, str, bool]:
+    """(event type, label, tone, invariant id, whether it concerns every request of its node)."""
     event = shown.timeline.events[index]
+    story = shown.story
     if isinstance(event, trace.Violated):
         label = f"{event.invariant} violated: {shown.evidence(event)}"
+    elif index in story.strikes and isinstance(event, trace.Marked):
+        label = f"{story.strikes[index]} strikes"
+    elif index in story.armed:
+        change = "armed" if isinstance(event, trace.FaultBegan) else "disarmed"
+        label = f"fault is {change}: {event.kind}"
+    elif index in story.last_tries:
+        label = f"gives up registering ({event.status})"
     else:
         label = Remark(wording.label(event)).plain(shown.timeline.names)
-    return type(event).__name__, label, _tone(shown, index), getattr(event, "invariant", "")
+        if index in story.strikes:
+            label = f"{story.strikes[index]} strikes: {label}"
+    tone = _tone(shown, index)
+    is_lasting = (
+        tone in ("fault", "violation")
+        or isinstance(event, trace.NodeStarted)
+        or getattr(event, "route", "") == REGISTRATION
+    )
+    return type(event).__name__, label, tone, getattr(event, "invariant", ""), is_lasting
 
 
 def _tone(shown: Shown, index: int) -> str:
@@ -396,8 +442,12 @@ def _tone(shown: Shown, index: int) -> str:
     event, timeline = shown.timeline.events[index], shown.timeline
     if isinstance(event, trace.Violated) or index in shown.unexplained:
         return "violation"
-    if isinstance(event, FAULTS):
+    if index in shown.story.armed:
+        return "plain"
+    if isinstance(event, FAULTS) or index in shown.story.strikes:
         return "fault"
+    if index in shown.story.last_tries or (shown.suffering and index == shown.suffering[0]):
+        return "trouble"
     if isinstance(event, TROUBLE) or index in timeline.mismatches or not getattr(event, "ok", True):
         return "trouble"
     is_chatter = isinstance(event, trace.Sent | trace.Delivered) and timeline.pairs[index] is None

@@ -21,6 +21,7 @@ from kvpoll.sim.simulator.ordered import Missing
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.defects import Defect
+from kvpoll.spec.invariants.catalogue import Severity, with_severity
 from kvpoll.spec.protocol import REFERENCE, labelled
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
@@ -50,6 +51,7 @@ class Cause:
     * is_minimal: no part can be left out. False if the search has used up its budget.
     * until_s: when the trials ended, if that was before the end of the run.
     * command: repeats the run with only these parts, or "" if no command does.
+    * leave_outage: those of ``needed`` without which the run still ends in an outage.
     """
 
     invariant: str
@@ -61,6 +63,7 @@ class Cause:
     is_minimal: bool
     until_s: float | None = None
     command: str = ""
+    leave_outage: tuple[str, ...] = ()
 
     @property
     def culprits(self) -> set[str]:
@@ -74,6 +77,7 @@ class Cause:
             "defects": _defects_json(self.defects),
             "settings": list(self.settings),
             "needed": list(self.needed),
+            "leave_outage": list(self.leave_outage),
             "alternatives": [_defects_json(defects) for defects in self.alternatives],
             "minimal": self.is_minimal,
             "until_s": self.until_s,
@@ -178,6 +182,10 @@ class _Trials:
                 self._completed.add(parts)
         return invariant in self._broken[parts]
 
+    def has_outage(self, parts: Parts) -> bool:
+        """Return whether the trials so far with only these parts have shown an outage."""
+        return not self._broken[parts].isdisjoint(with_severity(Severity.OUTAGE))
+
     def _run_with(self, parts: Parts) -> Run:
         prepared = self.prepared
         # The limits between timeouts are not enforced. Otherwise a defect that waives one could
@@ -237,6 +245,7 @@ class _Search:
 
     found: the sets that break it, and of which no part can be left out.
     needed: the defects without which the profile does not break it.
+    leave_outage: those of them without which it still has an outage.
     narrowest: the smallest set so far that breaks it, for a search that runs out of budget.
     """
 
@@ -245,6 +254,7 @@ class _Search:
         self.invariant = invariant
         self.found: list[Parts] = []
         self.needed: list[str] = []
+        self.leave_outage: list[str] = []
         self.narrowest: Parts = (*trials.settings, *trials.defects)
 
     def cause(self) -> Cause:
@@ -264,6 +274,7 @@ class _Search:
             is_minimal=bool(self.found),
             until_s=trials.until_s,
             command=trials.command_for(best, self.invariant) if self.found else "",
+            leave_outage=tuple(name for name in self.leave_outage if name in best),
         )
 
     def find_one(self, likely: Collection[str]) -> None:
@@ -284,6 +295,8 @@ class _Search:
                 self.found.append(self._reduce(rest))
             elif rest not in self.trials.impossible:
                 self.needed.append(defect)
+                if self.trials.has_outage(rest):
+                    self.leave_outage.append(defect)
         # The other defects may hide one that is enough by itself.
         if len(self._defects_in(min(self.found, key=self._size))) > 1:
             self.found += [(defect,) for defect in self.trials.defects if self._breaks((defect,))]

@@ -43,10 +43,14 @@ def paragraph_of(cause: Cause, invariants: Sequence[str] = ()) -> Paragraph:
     items = [_line_of(defect) for defect in cause.defects]
     items += [f"the setting {setting}" for setting in cause.settings]
     remarks = []
-    if cause.needed and cause.among > 1:
-        fixed = " or ".join(defect.name for defect in cause.defects if defect.name in cause.needed)
+    needed = [defect.name for defect in cause.defects if defect.name in cause.needed]
+    fixed = " or ".join(name for name in needed if name not in cause.leave_outage)
+    if fixed and cause.among > 1:
         scope = "this run" if cause.until_s is None else f"the first {cause.until_s:.0f} s"
         remarks.append(f"Fixing just {fixed} makes {broken} hold in {scope}.")
+    if cause.leave_outage:
+        names = " or ".join(cause.leave_outage)
+        remarks.append(f"Fixing just {names} is not enough: the outage remains.")
     remarks += [_alternative(cause, defects) for defects in cause.alternatives]
     if cause.until_s is not None:
         remarks.append(f"The run is long, so each trial ended after about {cause.until_s:.0f} s.")

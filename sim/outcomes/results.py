@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.scenario import ANY, Expectation
 from kvpoll.sim.simulator.run import Outcome
-from kvpoll.spec.invariants.catalogue import INVARIANTS
+from kvpoll.spec.invariants.catalogue import INVARIANTS, Severity, severity_of
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.trace import Violated
 
@@ -93,13 +93,22 @@ def in_order(outcome: Outcome, expected: Expectation | None) -> tuple[list[str],
 def by_importance(broken: Sequence[str], about: Sequence[str]) -> list[str]:
     """Rank broken invariants, which are given in order of time.
 
-    Those that the scenario is ``about`` come first. A false gauge or health check (O1, O2) comes
-    last, because it only accompanies what has gone wrong with the requests.
+    Those that the scenario is ``about`` come first, and then the others by severity.
     """
     primary = [name for name in about if name in broken]
     others = [name for name in broken if name not in about]
+    is_outage = any(severity_of(name) is Severity.OUTAGE for name in others)
     reporting = [each.id for each in INVARIANTS.values() if each.klass == "observability"]
-    return primary + sorted(others, key=lambda name: name in reporting)
+
+    def rank(name: str) -> tuple[Severity, bool]:
+        severity = severity_of(name)
+        # A hang in an outage is its symptom: a fix can make the requests fail fast instead.
+        if is_outage and severity is Severity.HANG:
+            return Severity.OUTAGE, True
+        # A false gauge or health check only accompanies what has gone wrong with the requests.
+        return severity, name in reporting
+
+    return primary + sorted(others, key=rank)
 
 
 def as_object(outcome: Outcome, expected: Expectation | None) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from kvpoll.sim.campaigns.plan import (
     recorded_profile,
 )
 from kvpoll.sim.inputs.scenario import is_toml
-from kvpoll.sim.outcomes.results import by_first_violation, by_importance, unlisted_messages
+from kvpoll.sim.outcomes.results import by_importance, unlisted_messages
 from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.simulator.ordered import Missing
 from kvpoll.spec.file_access import unpacked_name
@@ -146,8 +146,7 @@ def _play(prepared: Prepared, seed: int, screen: Screen) -> Shown:
         return shown
 
     about = _about(prepared)
-    broken = [name for name, _ in by_first_violation(outcome.violations)]
-    ranked = by_importance(broken, about)
+    ranked = by_importance(list(shown.first_violations), about)
     with screen.status(f"{label}: finding the cause") as set_label:
         causes = find_causes(
             prepared,
