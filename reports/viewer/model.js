@@ -45,7 +45,7 @@ class Run {
     this.lanes = data.lanes.map(([name, role]) => ({name, role}));
     this.requests = data.requests.map(([name, room, attempt, related]) => ({name, room, attempt, related}));
     const nodes = data.nodes.map(([name, lanes]) => ({name, lanes}));
-    const notes = data.notes.map(([type, label, tone, invariant, isLasting]) => ({type, label, tone, invariant, isLasting}));
+    const notes = data.notes.map(([type, label, tone, invariant, isLasting, plain]) => ({type, label, tone, invariant, isLasting, plain: plain || label}));
     const {gap, node, request, note, detail} = data.events;
     let micros = 0;
     this.events = gap.map((step, index) => ({
@@ -193,7 +193,7 @@ function matchRuns(one, other) {
   shareRelated(one, other);
   shareRelated(other, one);
   const keyIn = run => ({node, note, request}) => {
-    const what = ["Reserved", "Released", "WriteLanded"].includes(note.type) ? note.label.replace(/ \d.*/, "") : note.label;
+    const what = ["Reserved", "Released", "WriteLanded"].includes(note.type) ? note.plain.replace(/ \d.*/, "") : note.plain;
     return [node.name, run.requests[request]?.name, what].join("\n");
   };
   const theirs = groupBy(other.events, keyIn(other));

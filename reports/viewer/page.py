@@ -18,7 +18,7 @@ from functools import cached_property
 from html import escape
 from pathlib import Path
 from string import Template
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.timeline import Timeline
@@ -411,30 +411,39 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
     return found
 
 
-def _note(shown: Shown, index: int) -> tuple[str, str, str, str, bool]:
-    """(event type, label, tone, invariant id, whether it concerns every request of its node)."""
+class _Note(NamedTuple):
+    """What the row of an event shows.
+
+    * invariant: the id of the one that it violates, or "".
+    * is_lasting: it matters to every request of its node, also to a much later one.
+    * plain_label: the label without the event's part in the story, or "" if it has none.
+    """
+
+    type: str
+    label: str
+    tone: str
+    invariant: str
+    is_lasting: bool
+    plain_label: str
+
+
+def _note(shown: Shown, index: int) -> _Note:
     event = shown.timeline.events[index]
-    story = shown.story
     if isinstance(event, trace.Violated):
-        label = f"{event.invariant} violated: {shown.evidence(event)}"
-    elif index in story.strikes and isinstance(event, trace.Marked):
-        label = f"{story.strikes[index]} strikes"
-    elif index in story.armed:
-        change = "armed" if isinstance(event, trace.FaultBegan) else "disarmed"
-        label = f"fault is {change}: {event.kind}"
-    elif index in story.last_tries:
-        label = f"gives up registering ({event.status})"
+        plain = f"{event.invariant} violated: {shown.evidence(event)}"
     else:
-        label = Remark(wording.label(event)).plain(shown.timeline.names)
-        if index in story.strikes:
-            label = f"{story.strikes[index]} strikes: {label}"
+        plain = Remark(wording.label(event)).plain(shown.timeline.names)
+    label = shown.story.label(index, plain)
     tone = _tone(shown, index)
     is_lasting = (
         tone in ("fault", "violation")
         or isinstance(event, trace.NodeStarted)
         or getattr(event, "route", "") == REGISTRATION
     )
-    return type(event).__name__, label, tone, getattr(event, "invariant", ""), is_lasting
+    invariant = getattr(event, "invariant", "")
+    return _Note(
+        type(event).__name__, label, tone, invariant, is_lasting, "" if plain == label else plain
+    )
 
 
 def _tone(shown: Shown, index: int) -> str:

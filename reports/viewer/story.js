@@ -26,11 +26,12 @@ function blowBefore(run, event, related) {
   return near.findLast(blow => blow.request !== ALL) ?? near.at(-1) ?? blows.at(-1);
 }
 
-/** The first row from the fault on that only one run has, as a list of at most one step. Two profiles may differ harmlessly before. */
+/** The first row from the fault on that only one run has, or that is trouble only in one, as a list of at most one step. */
 function parting(filters, faultT) {
-  const isOwn = ({twin, note}) => !twin && !note.invariant && note.tone !== "routine";
+  const isOwn = ({twin, note}) => twin ? note.tone === "trouble" && twin.note.tone !== "trouble" : !note.invariant && note.tone !== "routine";
   const own = filters.runs.map(run => run.select(filters).events.filter(isOwn).map(event => ({name: "Runs part", run, event})));
   const earliest = steps => steps.filter(Boolean).sort((a, b) => a.event.t - b.event.t).slice(0, 1);
+  // Two profiles may differ harmlessly before the fault.
   const afterFault = earliest(own.map(steps => steps.find(step => step.event.t >= faultT)));
   return afterFault.length ? afterFault : earliest(own.map(steps => steps[0]));
 }

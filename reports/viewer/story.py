@@ -43,6 +43,17 @@ class Story:
         self.last_tries = set(self._last_tries())
         self.harm = self._harm()
 
+    def label(self, index: int, plain: str) -> str:
+        """Add an event's part in the story to its label."""
+        event = self._timeline.events[index]
+        if index in self.strikes:
+            strikes = f"{self.strikes[index]} strikes"
+            return strikes if isinstance(event, trace.Marked) else f"{strikes}: {plain}"
+        if index in self.armed:
+            change = "armed" if isinstance(event, trace.FaultBegan) else "disarmed"
+            return f"fault is {change}: {event.kind}"
+        return f"gives up after {plain}" if index in self.last_tries else plain
+
     def _find_faults(self) -> None:
         events = self._timeline.events
         began: dict[str, int] = {}

@@ -16,11 +16,12 @@ HAS_SGLANG = find_spec("sglang") is not None
 
 collect_ignore = []
 if not HAS_VLLM:
-    collect_ignore += ["vllm", "watch/test_on_vllm.py"]
+    collect_ignore += ["vllm", "watch/test_on_vllm.py", "pair_check/test_on_vllm.py"]
     collect_ignore += ["frontends/test_vllm.py", "frontends/test_vllm_sidecar.py"]
 if not HAS_SGLANG:
     collect_ignore += ["sglang/test_serving.py", "sglang/deployments"]
     collect_ignore += ["frontends/test_sglang.py", "watch/test_on_sglang.py"]
+    collect_ignore += ["pair_check/test_on_sglang.py"]
 if not HAS_VLLM and not HAS_SGLANG:
     collect_ignore += ["both/test_day.py", "both/test_first_combination.py", "frontends", "watch"]
 if find_spec("transformers") is None:

@@ -6,8 +6,8 @@
 
 # A suite is one call of pytest on its FILES.
 SUITES := test-adapter test-pair test-deployments test-release test-startup test-isolation test-load-formats \
-    test-dynamo test-frontends test-day test-watch test-watch-day test-recipes test-alone
-OF_AN_ENGINE := $(SUITES) check-newest incidents incidents-rust day combinations sweep watch-sweep fuzz-gate confirm-findings
+    test-dynamo test-frontends test-day test-watch test-watch-day test-recipes test-doctor test-alone
+OF_AN_ENGINE := $(SUITES) pair-gaps check-newest incidents incidents-rust day combinations sweep watch-sweep fuzz-gate confirm-findings
 RELEASES := $(RELEASE:others=$($(ENGINE).others))
 FOR_EACH = failed=0; for each in $(2); do $(MAKE) --no-print-directory $@ $(1)=$$each || failed=1; done; exit $$failed
 
@@ -36,7 +36,7 @@ FUZZED := NixlConnector
 FUZZED_OWN := KvpollConnector
 # The release in which the fuzzer has made its recorded findings.
 FOUND_IN := 0.36.0
-test-watch test-watch-day test-day day combinations incidents watch-sweep confirm-findings: WITH = nixl
+test-watch test-watch-day test-doctor pair-gaps test-day day combinations incidents watch-sweep confirm-findings: WITH = nixl
 test-isolation: WITH = nixl mooncake
 test-frontends: WITH = dynamo
 test-frontends: FILES = $(OWN)/test_rust_frontend.py
@@ -57,7 +57,7 @@ test-dynamo: RELEASE = $(firstword $($(ENGINE).others))
 confirm-findings fuzz-gate: RELEASE = $(FOUND_IN)
 test-dynamo: WITH = dynamo
 test-load-formats: WITH = loaders
-test-deployments test-alone test-frontends test-day test-watch-day day combinations: $(ROUTERS)
+test-deployments test-doctor test-alone test-frontends test-day test-watch-day day combinations: $(ROUTERS)
 test-pair sweep watch-sweep: export PYTHONHASHSEED = 0
 test-recipes: export VLLM_LOGGING_LEVEL = ERROR
 test-load-formats test-day test-watch-day day combinations: export PYTHONWARNINGS = ignore
@@ -90,6 +90,8 @@ test-day: FILES = $(BOTH)/test_day.py $(BOTH)/test_first_combination.py
 test-watch: FILES = tests/engines/watch/test_on_$(ENGINE).py
 ## test-watch-day: the same in an ordinary day, whose servers inherit KVPOLL_WATCH from their fork server
 test-watch-day: FILES = -s tests/engines/watch/test_day.py
+## test-doctor: kvpoll doctor --pair, on healthy and broken pairs
+test-doctor: FILES = tests/engines/pair_check/test_on_$(ENGINE).py
 ## test-recipes: the check of recipes, on some that must pass and some that must fail
 test-recipes: FILES = $(BOTH)/test_check_recipes.py
 ## test-alone: any TESTS, in a network namespace (WITH=nixl adds a library)
@@ -140,6 +142,10 @@ incidents: $(FULL_STAMP) $$(NEEDS)
 ## day: an ordinary day beside the built-in connector, into reports/results/day.md
 day: $(FULL_STAMP) $$(NEEDS)
 	@$(IN_ENGINE) -m tools.day $(ENGINE) reports/results/day.json; worse=$$?; $(TOOL) builders.day reports/results; exit $$worse
+
+## pair-gaps: 50 runs of kvpoll doctor --pair on a healthy pair in bf16 (ARGS="CONNECTOR MODEL_FOLDER")
+pair-gaps: $$(NEEDS)
+	@$(IN_ENGINE) -m tools.pair_gaps $(ENGINE) $(ARGS)
 
 ## confirm-findings: the fuzzer's findings on real servers, beside a single server and kvpoll (ARGS names some)
 confirm-findings: $$(NEEDS)

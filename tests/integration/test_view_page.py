@@ -54,10 +54,10 @@ def view(browser, write_page):
     problems = []
     contexts = []
 
-    def opened(*words, width=1280, scheme="light"):
+    def opened(*words, width=1280, height=800, scheme="light"):
         out = write_page(*words)
         context = browser.new_context(
-            viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True
+            viewport={"width": width, "height": height}, color_scheme=scheme, offline=True
         )
         contexts.append(context)
 
@@ -147,8 +147,10 @@ def test_two_profiles_open_where_they_differ_and_move_together(view):
         "No invariant is violated; 4 of 5 requests succeed."
     )
     expect(after.locator(".table-row.defect")).to_have_count(0)
-    expect(after.locator(SELECTED)).to_have_text("Cleared: Failed → Absent")
-    expect(after.locator(".row[aria-selected=true] .only")).to_have_text("+")
+    expect(after.locator(SELECTED)).to_have_text("RouteUnavailable: Bootstrapping → Failed")
+    page.locator("#steps button", has_text="Runs part").click()
+    expect(before.locator(SELECTED)).to_have_text("SetupFinished: Failed → WaitingForInput")
+    expect(before.locator(".row[aria-selected=true] .only")).to_have_text("+")
 
     after.get_by_text("GET /route: refused").click()
     press(page, "ArrowDown")
@@ -347,3 +349,131 @@ def test_a_finding_without_a_request_opens_on_the_events_before_it(view):
     expect(page.locator(SELECTED)).to_contain_text("S10 violated")
     assert page.locator("#request").input_value() == "-1"
     assert "admits the request" in page.locator(".row .label").all_inner_texts()
+
+
+def steps(page):
+    return [" ".join(text.split()) for text in page.locator("#steps button").all_inner_texts()]
+
+
+@pytest.mark.parametrize(
+    ("name", "story"),
+    [
+        ("pp-abort", ["Fault at 7.5 s P0/pp1: pp_abort strikes: AbortRequested", "Runs part at 7.5 s, only in reference P0/pp1: sends Status", "Violation at 9.5 s D0: L2", "Hang at 246 s D0: L1"]),
+        ("late-start", ["Fault at 0 s B0: fault begins", "Runs part at 13.4 s, only in sglang-1.0.1 P0: gives up after PUT /route", "Outage at 135 s R: L4"]),
+        ("bootstrap-crash", ["Fault at 4 s B0: fault begins", "Runs part at 6.7 s, only in reference P0: PUT /route", "Outage at 105 s R: L4"]),
+    ],
+)  # fmt: skip
+def test_the_turning_points_are_one_click_apart_at_the_same_moment_in_both_runs(view, name, story):
+    page = view(name)
+    buttons = page.locator("#steps button").all()
+    for button, text, expected in zip(buttons, steps(page), story, strict=True):
+        assert expected in text
+        expect(button).to_be_in_viewport(ratio=1)
+        button.click()
+        moment = re.search(r"at \S+ s", expected)[0]
+        expect(page.locator(".moment")).to_have_text([moment, moment])
+        selected = page.locator(f".active {SELECTED}")
+        expect(selected).to_contain_text(expected.partition(": ")[2])
+        expect(selected).to_be_in_viewport()
+
+
+def test_a_fault_that_waits_for_a_request_is_not_shaded_before_it_strikes(view):
+    page = view("pp-abort")
+    broken, _ = panes(page)
+    press(page, "Home")
+    expect(broken.locator(".row.plain", has_text="fault is armed: pp_abort")).to_be_in_viewport()
+    expect(broken.locator(".row.fault")).to_have_count(0)
+
+
+def test_both_runs_show_their_registrations(view):
+    page = view("late-start", height=1200)
+    press(page, "2")
+    broken, reference = panes(page)
+    for pane, last_tries in ((broken, 1), (reference, 0)):
+        expect(pane.locator(".row", has_text="PUT /route: refused")).to_have_count(5)
+        expect(pane.locator(".row", has_text="gives up")).to_have_count(last_tries)
+
+
+def test_a_lead_is_a_link(view):
+    page = view("late-start")
+    page.locator(".detail .link", has_text="fails first").click()
+    expect(page.locator(f".active {SELECTED}")).to_contain_text("RouteUnavailable")
+
+
+def overlaps(pane):
+    """Return the texts of the rows and bands that cover a part of the next."""
+    boxes = pane.locator(".row, .pause").evaluate_all(
+        "rows => rows.map(row => [row.offsetTop, row.offsetHeight, row.textContent])"
+    )
+    return [text for (top, size, text), (below, *_) in pairwise(sorted(boxes)) if top + size > below]
+
+
+def test_a_small_window_with_every_panel_open_is_usable(view):
+    page = view("sglang-21299", width=1024, height=768)
+    page.check("#show-overview")
+    page.click("#ranks summary")
+    for box in page.locator("#ranks input").all():
+        box.check()
+    page.click("#ranks summary")
+    broken, _ = panes(page)
+    free = broken.locator(".scroller").bounding_box()["height"]
+    assert free - broken.locator(".heads").bounding_box()["height"] >= 9 * 20
+    labels = broken.locator(".lead .label").all()
+    assert len(labels) == 4
+    for label in labels:
+        expect(label).to_be_in_viewport(ratio=1)
+        assert label.evaluate("label => label.scrollWidth <= label.clientWidth")
+    assert page.evaluate("document.documentElement.scrollHeight") == 768
+
+
+def test_no_row_covers_another_at_any_zoom(view):
+    page = view("late-start", width=1024, height=768)
+    for key in "0++++":
+        press(page, key)
+        assert [overlaps(pane) for pane in panes(page)] == [[], []]
+
+
+def controls(page):
+    values = "inputs => inputs.map(input => input.checked ?? input.value)"
+    heights = [sheet.bounding_box()["height"] for sheet in page.locator(".sheet").all()]
+    return page.locator("nav input, nav select").evaluate_all(values), heights, page.locator(".active .where").inner_text()
+
+
+def test_a_link_restores_the_view_also_in_an_open_tab(view):
+    page = view("sglang-24772")
+    page.select_option("#request", label="all")
+    page.check("#routine")
+    page.check("#show-overview")
+    page.click("#ranks summary")
+    page.uncheck("#ranks input[value=B0]")
+    press(page, "o", "ArrowDown", "+")
+    page.wait_for_url("**#run=2&*zoom=30")
+    expected = controls(page)
+
+    other = view("sglang-24772")
+    assert controls(other) != expected
+    other.goto(page.url)
+    expect(other.locator("#routine")).to_be_checked()
+    assert controls(other) == expected
+    other.reload()
+    other.wait_for_selector(".row")
+    assert controls(other) == expected
+
+
+def test_the_next_violation_keeps_the_hidden_ranks(view):
+    page = view("sglang-21299")
+    for place in (2, 3):
+        page.click("#next-violation")
+        expect(page.locator("#violation-count")).to_contain_text(f"{place} of ")
+        expect(page.locator(f".active {SELECTED}")).to_contain_text("violated")
+        expect(page.locator("#ranks summary")).to_have_text("Ranks (8 hidden)")
+
+
+def test_the_keyboard_changes_the_pane(view):
+    page = view("sglang-24772")
+    before, after = panes(page)
+    press(page, "o")
+    expect(after).to_have_class(re.compile("active"))
+    after.locator(".scroller").focus()
+    before.locator(".scroller").press("Home")
+    expect(before).to_have_class(re.compile("active"))

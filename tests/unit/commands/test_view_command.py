@@ -79,7 +79,7 @@ def test_a_step_that_the_profile_forbids_is_marked():
     _, fixed = runs_of("race.jsonl", "--compare", "after-sglang-24772")
     marked = [
         label
-        for kind, label, tone, _ in fixed["notes"]
+        for kind, label, tone, *_ in fixed["notes"]
         if kind == "Stepped" and tone == "violation"
     ]
     assert marked == ["SetupFinished: Failed → WaitingForInput"]
@@ -253,3 +253,30 @@ def test_an_excerpt_of_a_long_run_keeps_the_first_violation(violation, kept):
         )
     assert [event.t for event in excerpt.events] == list(kept)
     assert excerpt.notices == [f"Only events {kept[0] + 1} to {kept[-1] + 1} of 30 are shown."]
+
+
+OWN_CRASH = """
+format = 3
+title = "the bootstrap server crashes and loses its tables"
+profile = "sglang-1.0.1"
+topology = { prefill = { pp = 2, tokens_per_s = 4000 } }
+workload = { kind = "requests", requests = [{ at_s = 12, input_tokens = 4000, output_tokens = 16 }] }
+fault = [{ kind = "bootstrap_crash", target = "B0", at_s = 4, for_s = 2, amnesia = true }]
+"""
+
+
+@pytest.mark.slow
+def test_the_outage_is_explained_and_not_an_earlier_wait_in_it():
+    Path("crash.toml").write_text(OWN_CRASH)
+    (run,) = runs_of("./crash.toml")
+    assert run["cause"]["heading"].startswith("Cause of L4")
+    assert run["cause"]["items"][0].startswith("server-restart-is-unnoticed")
+
+
+@pytest.mark.slow
+def test_a_fix_that_leaves_the_outage_is_not_offered():
+    about_the_wait = '[[expect]]\nprofile = "sglang-1.0.1"\nshows = ["L2"]\nfollows = ["*"]\n'
+    Path("crash.toml").write_text(OWN_CRASH + about_the_wait)
+    (run,) = runs_of("./crash.toml")
+    fixes = [remark for remark in run["cause"]["remarks"] if remark.startswith("Fixing")]
+    assert fixes == ["Fixing just router-waits-for-both-legs is not enough: the outage remains."]

@@ -69,7 +69,9 @@ class PairCheck:
         self._decode = Server("decode", urls[1], api_key, self._deadline)
         if self._prefill.url == self._decode.url:
             raise BadInput("both URLs are the same; give prefill's and then decode's")
-        self._router = router_url and Server("the router", router_url, api_key, self._deadline)
+        self._router = None
+        if router_url is not None:
+            self._router = Server("the router", router_url, api_key, self._deadline)
         self.probes: list[Probe] = []
 
     def steps(self, announce: Callable[[str], None] = lambda step: None) -> Iterator[Step]:

@@ -190,7 +190,8 @@ class Vllm:
         has_computed = False
         for _ in range(ROUTED_TRIES):
             before = self._prompt_tokens()
-            response = router.post(COMPLETIONS, body | {"prompt": prompts.text(words)})
+            fresh = {"prompt": prompts.text(words), "cache_salt": secrets.token_hex(16)}
+            response = router.post(COMPLETIONS, body | fresh)
             with router.reading(COMPLETIONS):
                 # Either count may lack the few tokens that decode always computes.
                 most = 0.9 * response["usage"]["prompt_tokens"]

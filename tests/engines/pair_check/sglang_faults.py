@@ -1,0 +1,50 @@
+"""Faults for a stock SGLang server. Files beside its log set them off.
+
+* truncate: each write of Mooncake moves only half of its bytes.
+* fail: each write fails.
+* late: the bootstrap server does not start until this file is removed.
+"""
+
+import os
+import threading
+import time
+from importlib import import_module
+from pathlib import Path
+
+from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer
+from sglang.srt.distributed.device_communicators.mooncake_transfer_engine import (
+    MooncakeTransferEngine,
+)
+
+from kvpoll.harness.servers.server import DELAY
+
+import_module("tools.confirm.nixl_on_cpu")
+
+FOLDER = Path(os.environ[DELAY]).parent
+AUX_BYTES_MAX = 4096
+transfer = MooncakeTransferEngine.batch_transfer_sync
+run = CommonKVBootstrapServer.run
+
+
+def faulty_transfer(engine, session, sources, targets, lengths):
+    if (FOLDER / "fail").exists():
+        return -1
+    if (FOLDER / "truncate").exists():
+        lengths = [length // 2 if length > AUX_BYTES_MAX else length for length in lengths]
+    return transfer(engine, session, sources, targets, lengths)
+
+
+def run_late(server):
+    def wait_and_run():
+        while (FOLDER / "late").exists():
+            time.sleep(0.2)
+        run(server)
+
+    if (FOLDER / "late").exists():
+        threading.Thread(target=wait_and_run, daemon=True).start()
+    else:
+        run(server)
+
+
+MooncakeTransferEngine.batch_transfer_sync = faulty_transfer
+CommonKVBootstrapServer.run = run_late
