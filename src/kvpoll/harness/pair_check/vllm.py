@@ -24,6 +24,7 @@ from kvpoll.harness.pair_check.prompts import BLOCK_MIN, Prompts, Tokens
 COMPLETIONS: Final = "/v1/completions"
 CONNECTOR_QUERIES: Final = "vllm:external_prefix_cache_queries_total"
 PROMPT_TOKENS: Final = "vllm:prompt_tokens_by_source_total"
+TRANSFERRED: Final = "external_kv_transfer"
 
 ROUNDING_FACTOR: Final = 3.0
 """A gap of up to this many times prefill's gap from itself may be rounding."""
@@ -91,9 +92,18 @@ class Vllm:
         answer, report = self._load(prompt, params | {REPORT_LOAD: True}, salt)
         if report.get(LOADED):
             return answer
-        if LOADED in report or _has_other_or_no_connector(self.decode.metrics()):
+        if LOADED in report or self._has_loaded_nothing():
             raise Failed(self.explain_recomputation())
-        return answer._replace(doubt="decode does not report its loads; it needs kvpoll 0.10")
+        return answer._replace(
+            doubt="decode does not report its loads: it lacks kvpoll 0.10 or later, "
+            "or a proxy in front of it drops kv_transfer_params"
+        )
+
+    def _has_loaded_nothing(self) -> bool:
+        """Whether decode's counters show that it has loaded no request since the check began."""
+        before = _by_label(self._metrics_before, PROMPT_TOKENS, "source")
+        after = _by_label(self.decode.metrics(), PROMPT_TOKENS, "source")
+        return after != before and after.get(TRANSFERRED) == before.get(TRANSFERRED)
 
     def _load(self, prompt: Tokens, params: dict[str, Any], salt: str) -> tuple[Answer, Any]:
         """Run decode's leg. Return its answer and the ``kv_transfer_params`` of its response."""
@@ -214,7 +224,7 @@ class Vllm:
         counts = _by_label(self.decode.metrics(), PROMPT_TOKENS, "source")
         if not counts:
             raise Unproven(f"decode's /metrics lacks {PROMPT_TOKENS}; drop --disable-log-stats")
-        return counts.get("external_kv_transfer", 0), counts.get("local_compute", 0)
+        return counts.get(TRANSFERRED, 0), counts.get("local_compute", 0)
 
 
 def _by_label(metrics: Sequence[Sample], name: str, label: str) -> dict[str, float]:
@@ -231,9 +241,3 @@ def _lacks_connector(metrics: Sequence[Sample]) -> bool:
     """Whether a server that has served a request has never asked a connector about one."""
     queries = _by_label(metrics, CONNECTOR_QUERIES, "engine")
     return bool(queries) and not any(queries.values())
-
-
-def _has_other_or_no_connector(metrics: Sequence[Sample]) -> bool:
-    has_kvpoll = any(sample.name.startswith("kvpoll_") for sample in metrics)
-    has_nixl = any(sample.name.startswith("vllm:nixl_") for sample in metrics)
-    return _lacks_connector(metrics) or (has_nixl and not has_kvpoll)
