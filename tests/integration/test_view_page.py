@@ -405,7 +405,9 @@ def overlaps(pane):
     boxes = pane.locator(".row, .pause").evaluate_all(
         "rows => rows.map(row => [row.offsetTop, row.offsetHeight, row.textContent])"
     )
-    return [text for (top, size, text), (below, *_) in pairwise(sorted(boxes)) if top + size > below]
+    return [
+        text for (top, size, text), (below, *_) in pairwise(sorted(boxes)) if top + size > below
+    ]
 
 
 def test_a_small_window_with_every_panel_open_is_usable(view):
@@ -436,7 +438,11 @@ def test_no_row_covers_another_at_any_zoom(view):
 def controls(page):
     values = "inputs => inputs.map(input => input.checked ?? input.value)"
     heights = [sheet.bounding_box()["height"] for sheet in page.locator(".sheet").all()]
-    return page.locator("nav input, nav select").evaluate_all(values), heights, page.locator(".active .where").inner_text()
+    return (
+        page.locator("nav input, nav select").evaluate_all(values),
+        heights,
+        page.locator(".active .where").inner_text(),
+    )
 
 
 def test_a_link_restores_the_view_also_in_an_open_tab(view):

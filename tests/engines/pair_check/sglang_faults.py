@@ -2,6 +2,7 @@
 
 * truncate: each write of Mooncake moves only half of its bytes.
 * fail: each write fails.
+* hold: each write waits.
 * late: the bootstrap server does not start until this file is removed.
 """
 
@@ -27,6 +28,8 @@ run = CommonKVBootstrapServer.run
 
 
 def faulty_transfer(engine, session, sources, targets, lengths):
+    while (FOLDER / "hold").exists():
+        time.sleep(0.2)
     if (FOLDER / "fail").exists():
         return -1
     if (FOLDER / "truncate").exists():

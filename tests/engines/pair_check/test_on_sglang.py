@@ -77,12 +77,14 @@ def test_the_api_key_is_used(pair):
         checked(pair, "--api-key", "sesame", status=0)
 
 
-def test_a_slow_pair_gets_no_verdict(pair):
-    pair.decode.slow_down(4)
+@pytest.mark.parametrize(("name", "step_s"), [("decode", 5), ("prefill", 35)])
+def test_a_slow_pair_gets_no_verdict(pair, name, step_s):
+    getattr(pair, name).slow_down(step_s)
     try:
-        assert "load can explain" in checked(pair, "--limit-s", "25", status=4)["transfer"]
+        assert "load can explain" in checked(pair, "--limit-s", "35", status=4)["transfer"]
     finally:
-        pair.decode.slow_down(0)
+        getattr(pair, name).slow_down(0)
+        until(lambda: pair.prefill.held() == pair.decode.held() == 0, "the requests have ended")
 
 
 def test_truncated_writes_and_a_failed_session_are_found(model, tmp_path):
@@ -102,6 +104,12 @@ def test_a_late_bootstrap_server_is_found(model, tmp_path):
         until(lambda: "failed to register" in pair.prefill.log.read_text(), "prefill gives up")
         (tmp_path / "late").unlink()
         assert "not registered" in checked(pair, status=1)["transfer"]
+
+
+def test_a_transfer_that_hangs_is_found(model, tmp_path):
+    with running(CheckedPair(model, tmp_path, "mooncake")) as pair:
+        (tmp_path / "hold").touch()
+        assert "Neither server computes" in checked(pair, status=1)["transfer"]
 
 
 def test_the_backend_nixl_passes(model, tmp_path):

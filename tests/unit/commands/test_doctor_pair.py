@@ -44,12 +44,19 @@ class ToyVllm:
     def complete(self, body):
         prompt, params = body["prompt"], body.get("kv_transfer_params") or {}
         if "prompt_logprobs" in body:
-            rows = [{str(token): {"logprob": logprob(prompt[:at])}} for at, token in enumerate(prompt)]
+            rows = [
+                {str(token): {"logprob": logprob(prompt[:at])}} for at, token in enumerate(prompt)
+            ]
             return {"choices": [{"prompt_logprobs": rows}]}
         if params.get("do_remote_decode"):
             self.leases.append(prompt)
             key = "room_id" if self.connector == "kvpoll" else "remote_block_ids"
-            return {"kv_transfer_params": {key: "1", "lease": next(at for at, each in enumerate(self.leases) if each is prompt)}}
+            return {
+                "kv_transfer_params": {
+                    key: "1",
+                    "lease": next(at for at, each in enumerate(self.leases) if each is prompt),
+                }
+            }
         if params and self.load == "hangs":
             self.closed.wait()
         if params and self.load == "loads":
@@ -123,7 +130,9 @@ def test_a_threshold_that_would_pass_any_kv_gives_no_verdict(doctor, connector):
     assert "lower --max-gap" in text
 
 
-@pytest.mark.parametrize(("running", "status", "words"), [(0, 1, "waits for the KV"), (3, 4, "load can explain")])
+@pytest.mark.parametrize(
+    ("running", "status", "words"), [(0, 1, "waits for the KV"), (3, 4, "load can explain")]
+)
 def test_a_hang_fails_only_if_decode_is_idle(doctor, monkeypatch, running, status, words):
     monkeypatch.setattr(check, "HANG_S", 0.1)
     found, text = doctor(ToyVllm(load="hangs", running=running), "--limit-s", "3")

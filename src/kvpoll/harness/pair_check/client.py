@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
@@ -14,12 +15,14 @@ import requests
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
-from kvpoll.spec.causes import cause_in
 from kvpoll.spec.source import BadInput
 
 KEY_VARIABLE: Final = "KVPOLL_API_KEY"
 CONNECT_S: Final = 5.0
-MESSAGE_MAX: Final = 400
+MESSAGE_MAX: Final = 500
+
+PREAMBLE: Final = re.compile(r"^.*?KVTransferError\(bootstrap_room=\d+\): ")
+"""SGLang names the request at length before the cause."""
 
 UNAUTHORIZED: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 OVERLOADED: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
@@ -117,6 +120,8 @@ class Server:
         """Turn the errors of reading a response with an unexpected shape into Unproven."""
         try:
             yield
+        except BadInput:
+            raise
         except (LookupError, TypeError, ValueError, AttributeError) as error:
             raise Unproven(
                 f"{self.role}'s response to {route} lacks what the check needs "
@@ -177,14 +182,9 @@ def at_once(call: Callable[[Item], Result], items: Iterable[Item]) -> list[Resul
     return [results[number] for number, _ in numbered]
 
 
-def with_remedy(error: Failed, otherwise: str) -> Failed:
-    """Add the remedy of the set-up fault that an engine's message names, or else this advice."""
-    if isinstance(error, Unreached):
-        return error
-    cause = cause_in(str(error))
-    if cause is None or cause.is_general:
-        return Failed(f"{error}. {otherwise}")
-    return Failed(f"{error}. {cause.means} {cause.remedy}")
+def with_advice(error: Failed, advice: str) -> Failed:
+    """Add advice to a server's error. That of a server that is down has its own."""
+    return error if isinstance(error, Unreached) else Failed(f"{error}. {advice}")
 
 
 def _host_of(role: str, url: str) -> str:
@@ -204,7 +204,7 @@ def _host_of(role: str, url: str) -> str:
 def _message_of(response: requests.Response) -> object:
     try:
         found = response.json()
-        return found.get("error", found)["message"]
+        return PREAMBLE.sub("", found.get("error", found)["message"])
     except (ValueError, LookupError, TypeError, AttributeError):
         return response.text or response.reason
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import itertools
 import secrets
+import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvpoll.harness.pair_check.client import Failed, Late, Server, at_once, with_remedy
+from kvpoll.harness.pair_check.client import Failed, Late, Server, at_once, with_advice
 from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, read_logprobs
 from kvpoll.harness.pair_check.prompts import Prompts, Tokens
 from kvpoll.spec.source import BadInput
@@ -35,6 +36,11 @@ COMPARED: Final = (
 """The settings that are shown as suspects if they differ. Others may hold secrets."""
 
 ROUTED_TOKENS: Final = 64
+
+LOADS: Final = "/v1/loads"
+COMPUTED: Final = "total_prefill_uncached_tokens"
+IDLE_S: Final = 2.0
+"""An idle scheduler reports its load at least once a second."""
 
 
 class Sglang:
@@ -92,9 +98,11 @@ class Sglang:
         try:
             return at_once(lambda server: _generate(server, body), (self.prefill, self.decode))
         except Failed as error:
-            raise with_remedy(error, self._explain_failed_transfer()) from None
+            raise with_advice(error, self._explain_failed_transfer()) from None
 
     def _explain_failed_transfer(self) -> str:
+        if self._infos[1].get(BACKEND) == "kvpoll":
+            return f"See both logs and docs/troubleshooting.md.{self._differences()}"
         return (
             f"Likely causes: decode cannot reach the bootstrap server at {self._bootstrap_host}:"
             f"{self._bootstrap_port}, prefill's ranks are not registered there, or prefill cannot "
@@ -123,20 +131,50 @@ class Sglang:
         )
 
     def explain_hang(self, late: Late) -> str | None:
-        for server in (self.prefill, self.decode):
-            loads = server.optional("/v1/loads").get("loads")
-            with server.reading("/v1/loads"):
-                if not loads or any(load["num_running_reqs"] for load in loads):
+        servers = (self.prefill, self.decode)
+        before = [_loads(server) for server in servers]
+        time.sleep(IDLE_S)
+        for server, earlier in zip(servers, before, strict=True):
+            with server.reading(LOADS):
+                if not earlier or not all(map(_is_idle, earlier, _loads(server))):
                     return None
-        return f"Neither server runs a request. {self._explain_failed_transfer()}"
+        return f"Neither server computes anything. {self._explain_failed_transfer()}"
 
     def route(self, router: Server, prompts: Prompts) -> str:
+        self._check_listed_port(router)
         try:
             _generate(router, _request(prompts.draw(ROUTED_TOKENS), 2))
         except Failed as error:
             advice = f"Check its workers, and that it has bootstrap port {self._bootstrap_port}."
-            raise with_remedy(error, advice) from None
+            raise with_advice(error, advice) from None
         return "a routed request is answered, by whichever pair the router has chosen"
+
+    def _check_listed_port(self, router: Server) -> None:
+        """With a wrong port, a request would only hang, as it can under load."""
+        with router.reading("/workers"):
+            for worker in router.optional("/workers").get("workers", ()):
+                port = int(worker.get("bootstrap_port") or self._bootstrap_port)
+                is_prefill = worker["url"].partition("@")[0] == self.prefill.url
+                if is_prefill and port != self._bootstrap_port:
+                    raise Failed(
+                        f"the router has bootstrap port {port} for prefill, which listens on "
+                        f"{self._bootstrap_port}; correct the number after its --prefill URL"
+                    )
+
+
+def _loads(server: Server) -> list[dict[str, Any]]:
+    return list(server.optional(LOADS).get("loads", ()))
+
+
+def _is_idle(earlier: dict[str, Any], later: dict[str, Any]) -> bool:
+    """Whether a DP rank has had nothing to compute between two reports of its load.
+
+    A report does not change during a forward pass, and prefill counts no request as running.
+    """
+    is_fresh = later["timestamp"] > earlier["timestamp"]
+    has_computed = later.get(COMPUTED) != earlier.get(COMPUTED)
+    has_work = later["num_running_reqs"] or later["queues"]["waiting"]
+    return is_fresh and not has_computed and not has_work
 
 
 def _check_modes(servers: Sequence[Server], infos: Sequence[dict[str, Any]]) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from prometheus_client.samples import Sample
 
 from kvpoll.engines.vllm.params import LOADED, REPORT_LOAD
-from kvpoll.harness.pair_check.client import Failed, Late, Server, Unproven, with_remedy
+from kvpoll.harness.pair_check.client import Failed, Late, Server, Unproven, with_advice
 from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, read_logprobs
 from kvpoll.harness.pair_check.prompts import BLOCK_MIN, Prompts, Tokens
 
@@ -110,7 +110,7 @@ class Vllm:
         try:
             return self._generate(self.decode, prompt, salt, kv_transfer_params=params)
         except Failed as error:
-            raise with_remedy(error, self._explain_failed_load()) from None
+            raise with_advice(error, self._explain_failed_load()) from None
 
     def _generate(
         self, server: Server, prompt: Tokens, salt: str, **more: Any
