@@ -27,14 +27,14 @@ transfer = MooncakeTransferEngine.batch_transfer_sync
 run = CommonKVBootstrapServer.run
 
 
-def faulty_transfer(engine, session, sources, targets, lengths):
+def faulty_transfer(engine, session, sources, targets, lengths, *more, **options):
     while (FOLDER / "hold").exists():
         time.sleep(0.2)
     if (FOLDER / "fail").exists():
         return -1
     if (FOLDER / "truncate").exists():
         lengths = [length // 2 if length > AUX_BYTES_MAX else length for length in lengths]
-    return transfer(engine, session, sources, targets, lengths)
+    return transfer(engine, session, sources, targets, lengths, *more, **options)
 
 
 def run_late(server):
