@@ -73,8 +73,8 @@ class Shown:
     about: the invariants that the scenario is about, the most important first.
     causes: what experiments have shown about the violations.
     tally: how the requests have ended, if the timeline may have only a part of them.
-    suffering: in a run without a violation, the event of a request that has failed or hung, and a
-    sentence about it.
+    suffering: the event of a request that has failed or hung, and a sentence about it, if the page
+    is about that and not about a violation.
     started: the wall clock at time 0, in seconds since 1970. hosts: by node. Both if known.
     """
 
@@ -159,18 +159,18 @@ class Shown:
         return (self.tally or tally_of(self.timeline.events)).sentence()
 
     def headline(self) -> tuple[int | None, str]:
-        """The index of the main violation, else of the ``suffering``, else of the first unexplained
+        """The index of the ``suffering``, else of the main violation, else of the first unexplained
         step, else None; and a sentence about it.
         """
         events = self.timeline.events
+        if self.suffering:
+            return self.suffering
         if self.main_violation is not None:
             event = events[self.main_violation]
             what = symptom(event.invariant, self.invariants)
             where = "" if event.node == "R" else f" on {event.node}"
             sentence = f"{what[0].upper()}{what[1:]}{where}: {self.evidence(event)}."
             return self.main_violation, sentence
-        if self.suffering:
-            return self.suffering
         for index, why in self.unexplained.items():
             return (
                 index,

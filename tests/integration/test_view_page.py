@@ -9,6 +9,7 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from support.recordings import SglangStory
 
 from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario import find
@@ -483,3 +484,33 @@ def test_the_keyboard_changes_the_pane(view):
     after.locator(".scroller").focus()
     before.locator(".scroller").press("Home")
     expect(before).to_have_class(re.compile("active"))
+
+
+def hang(story):
+    story.open(5.0, "stuck", 7, [7])
+
+
+def outage(story):
+    for room in range(11, 17):
+        story.fail(room, room, "Failed to send kv chunk of 1 to d:1")
+
+
+@pytest.mark.parametrize(
+    ("incident", "victim", "headline", "clock"),
+    [
+        (hang, "stuck", "Request stuck has waited 55 s on", "08:00:05"),
+        (outage, "r11", "Request r11 failed on", "08:00:11"),
+    ],
+)
+def test_a_watched_incident_opens_on_a_request_that_suffered(
+    view, tmp_path, incident, victim, headline, clock
+):
+    story = SglangStory(tmp_path, host="gpu-7")
+    story.answer(1.0, 1)
+    incident(story)
+    story.answer(50.0, 2)
+    page = view(story.until(60))
+    expect(page.locator(".broken .headline")).to_contain_text(headline)
+    expect(page.locator("#request option:checked")).to_have_text(victim)
+    expect(page.locator(".where")).to_contain_text(clock)
+    expect(page.locator(".lane .host")).to_have_text("gpu-7")

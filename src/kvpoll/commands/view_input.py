@@ -195,7 +195,7 @@ def _watched(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
     if arguments.profile or arguments.compare or arguments.defects or arguments.changes:
         raise BadInput("a profile does not apply to the watcher's recordings; leave it out")
     with screen.progress("reading the recordings", " bytes") as advance:
-        events, report = incident(paths, arguments.request, advance)
+        events, report, started, suffering = incident(paths, arguments.request, advance)
     if not events and arguments.request:
         raise BadInput(
             f"--request: the recordings have no request {arguments.request!r}; "
@@ -211,7 +211,16 @@ def _watched(paths: list[str], arguments: argparse.Namespace, screen: Screen) ->
     ]
     # The watcher does not see the clients' answers.
     tally = Tally(requests=0, succeeded=0, causes={})
-    shown = Shown(name, Timeline(events), notices=notices, is_shrunk=True, tally=tally)
+    shown = Shown(
+        name,
+        Timeline(events),
+        notices=notices,
+        is_shrunk=suffering is None,
+        tally=tally,
+        suffering=suffering,
+        started=started,
+        hosts={node: rank.host for node, rank in report.ranks.items()},
+    )
     return Subject("incident", f"A recording of {name}", "", [shown])
 
 

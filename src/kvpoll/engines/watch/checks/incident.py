@@ -7,10 +7,12 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.checks.findings import classify
+from kvpoll.engines.watch.checks.outcomes import Outcome
 from kvpoll.engines.watch.checks.ranks import Rank
 from kvpoll.engines.watch.checks.recordings import Recordings
 from kvpoll.engines.watch.checks.report import Report
 from kvpoll.spec import trace
+from kvpoll.spec.messages import known_messages
 
 CONTEXT_S: Final = 2.0
 OTHER_ROOMS_MAX: Final = 20
@@ -20,28 +22,92 @@ Progress = Callable[[float, float], None]
 
 
 class Incident(NamedTuple):
-    """The events are in order of time, and name the ranks as the report does."""
+    """The events are in order of time, and name the ranks as the report does.
+
+    started: the wall clock at their time 0, on the host of the incident.
+    suffering: if the incident is a request that failed or hung, its event and a sentence about it.
+    """
 
     events: list[Any]
     report: Report
+    started: float | None = None
+    suffering: tuple[int, str] | None = None
 
 
 def incident(inputs: Sequence[str], wanted: str | None, progress: Progress) -> Incident:
     """Read the recordings twice: to find the incident, and to keep its rooms. Raises BadInput.
 
     wanted: the id or room of a request. By default it is the first that may have got wrong KV, or
-        else that of the first violation, or else the latest.
+        else that of the first violation, or else one that failed or hung, or else the latest.
     """
     search = _Search(wanted)
     first = Recordings(inputs, collect=search.add, progress=progress)
     report = first.finish()
-    if search.focus is None:
+    focus = search.focus
+    if focus is None:
         return Incident([], report)
     origins = {rank.name: origin for rank, origin in first.origins().items()}
-    selection = _Selection(search.focus, origins)
+    victim = None
+    if not (focus.text and focus.rooms):
+        candidates = (each for each in _victims(report) if not wanted or each.room in focus.rooms)
+        victim = next(candidates, None)
+    selection = _Selection(focus, victim, origins)
     second = Recordings(inputs, collect=selection.add, progress=progress)
     second.finish()
-    return Incident(list(_as_one_trace(selection.events, second.ranks, wanted)), report)
+    events = list(_as_one_trace(selection.events, second.ranks, wanted))
+    node = (victim or focus).node
+    began_t = min((event.t for _, event in selection.events), default=0.0)
+    started = report.ranks[node].started + began_t - origins[node]
+    return Incident(events, report, started, victim and _suffering(victim, events))
+
+
+class _Victim(NamedTuple):
+    """A request that has failed or hung: where and when, and a sentence about it."""
+
+    room: int
+    node: str
+    t: float
+    text: str
+
+
+def _victims(report: Report) -> Iterator[_Victim]:
+    """Yield the requests that have suffered: those of an outage, of a hang, and then the others."""
+    yield from (_failed(outage.first) for outage in report.outages)
+    for wait in sorted(report.waits, key=lambda wait: -wait.longest_s):
+        waiting = {each.admitted.rid: each for each in wait.rank.open.values() if each.admitted}
+        for request_id in filter(waiting.__contains__, wait.ids):
+            transfer = waiting[request_id]
+            assert transfer.admitted is not None
+            waited = f"has waited {wait.rank.t - transfer.since_t:.0f} s on {wait.node}"
+            text = f"Request {request_id} {waited} for {wait.awaited}."
+            yield _Victim(transfer.admitted.pair[0], wait.node, transfer.since_t, text)
+    yield from map(_failed, report.suffered)
+
+
+def _failed(outcome: Outcome) -> _Victim:
+    node = outcome.ended.rank.name
+    what = "was never read" if outcome.result == "unread" else "failed"
+    known = known_messages().get(outcome.cause)
+    text = (
+        f"Request {outcome.id} {what} on {node} ({outcome.cause}). {known.means if known else ''}"
+    )
+    return _Victim(outcome.room, node, outcome.ended.t, text.rstrip())
+
+
+def _suffering(victim: _Victim, events: Sequence[Any]) -> tuple[int, str] | None:
+    """Return the step in which the request failed on its rank, or else its last event there."""
+    own = [
+        index
+        for index, event in enumerate(events)
+        if event.node == victim.node and _room_of(event) == victim.room
+    ]
+    failures = [index for index in own if getattr(events[index], "poll_after", "") == "Failed"]
+    return ((failures[0] if failures else own[-1]), victim.text) if own else None
+
+
+def _room_of(event: Any) -> int | None:
+    pair = getattr(event, "pair", None) or getattr(event, "incarnation", None)
+    return pair[0] if pair else None
 
 
 class _Focus(NamedTuple):
@@ -80,19 +146,20 @@ class _Search:
 class _Selection:
     """Keeps the events of the incident's rooms and of a few others, on one clock."""
 
-    def __init__(self, focus: _Focus, origins: dict[str, float]) -> None:
+    def __init__(self, focus: _Focus, victim: _Victim | None, origins: dict[str, float]) -> None:
         self.events: list[tuple[Rank, Any]] = []
         self._origins = origins
-        self._focus_t = origins[focus.node] + focus.t
+        centre = victim or focus
+        self._focus_t = origins[centre.node] + centre.t
         self._violation = (focus.node, focus.t, focus.text)
-        self._rooms = set(focus.rooms)
-        self._rooms_max = len(focus.rooms) + OTHER_ROOMS_MAX
+        self._rooms = {victim.room} if victim else set(focus.rooms)
+        self._rooms_max = len(self._rooms) + OTHER_ROOMS_MAX
         self._writes: set[tuple[Rank, int]] = set()
 
     def add(self, rank: Rank, event: Any) -> None:
         t = self._origins.get(rank.name, rank.header.started) + event.t
         is_near = abs(t - self._focus_t) <= CONTEXT_S
-        pair = getattr(event, "pair", None) or getattr(event, "incarnation", None)
+        room = _room_of(event)
         if isinstance(event, trace.Admitted) and is_near and len(self._rooms) < self._rooms_max:
             self._rooms.add(event.pair[0])
         if isinstance(event, trace.WriteSettled):
@@ -103,7 +170,7 @@ class _Selection:
         elif isinstance(event, trace.Marked):
             is_kept = is_near and event.mark != recording.ALIVE
         else:
-            is_kept = pair[0] in self._rooms if pair else is_near
+            is_kept = is_near if room is None else room in self._rooms
         if is_kept:
             if isinstance(event, trace.WritePosted):
                 self._writes.add((rank, event.write))
