@@ -159,7 +159,7 @@ class Pane {
     if (!other.selected) return this.show(0);
     const {t, twin} = other.selected, twinRow = twin && Math.abs(twin.t - t) <= TWINS_APART_S ? this.events.indexOf(twin) : -1;
     this.show(twinRow < 0 ? countBelow(this.times, t + 1e-9) - 1 : twinRow, false, t);
-    this.scroller.scrollTop = this.rowY(this.row) - (other.rowY(other.row) - other.scroller.scrollTop);
+    this.scroller.scrollTop = this.rowY(this.row) - (other.rowY(other.row) - other.scroller.scrollTop) + this.heads.offsetHeight - other.heads.offsetHeight;
     this.scroller.scrollLeft = other.scroller.scrollLeft;
     this.draw();
   }

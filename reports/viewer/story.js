@@ -15,7 +15,8 @@ function storyOf(run, filters, outages) {
     steps.push(step.event.t > main.t && !main.twin ? {...step, run, event: lead ?? main} : step);
   }
   steps.push({name: nameOf(main, main.note.invariant ? "Violation" : "Incident"), run, event: main});
-  if (run.harm && run.harm !== main) steps.push({name: nameOf(run.harm, run.harm.note.invariant ? "Hang" : "Failure"), run, event: run.harm});
+  // A failure that the other run has too, or that precedes the fault, is no part of this story.
+  if (run.harm && run.harm !== main && !run.harm.twin && run.harm.t >= (blow?.t ?? 0)) steps.push({name: nameOf(run.harm, run.harm.note.invariant ? "Hang" : "Failure"), run, event: run.harm});
   return steps.sort((a, b) => a.event.t - b.event.t);
 }
 

@@ -88,10 +88,8 @@ def _failed(outcome: Outcome) -> _Victim:
     node = outcome.ended.rank.name
     what = "was never read" if outcome.result == "unread" else "failed"
     known = known_messages().get(outcome.cause)
-    text = (
-        f"Request {outcome.id} {what} on {node} ({outcome.cause}). {known.means if known else ''}"
-    )
-    return _Victim(outcome.room, node, outcome.ended.t, text.rstrip())
+    text = f"Request {outcome.id} {what} on {node} ({outcome.cause})."
+    return _Victim(outcome.room, node, outcome.ended.t, f"{text} {known.means}" if known else text)
 
 
 def _suffering(victim: _Victim, events: Sequence[Any]) -> tuple[int, str] | None:
