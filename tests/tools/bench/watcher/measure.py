@@ -21,15 +21,17 @@ def follow(folder, seconds):
     new = notices.Notices()
     with ExitStack() as stack:
         fleet = children.Child(stack, children.command(sys.executable, "watcher.fleet", folder))
+        fleet.send("advance")
         for second in range(seconds):
             if second == seconds // 2:
                 began_s = time.process_time()
-            fleet.send("advance")
             fleet.receive()
+            fleet.send("advance")
             recordings.look(second)
             report = recordings.report()
             served.update(report)
             assert not new.new_in(report) or second < 12, "only the first release may be awaited"
+        fleet.receive()
     return (time.process_time() - began_s) / (seconds - seconds // 2), recordings.finish()
 
 

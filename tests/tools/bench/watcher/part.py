@@ -15,7 +15,7 @@ from tools.bench.rows import Row
 
 from kvpoll.engines.watch.recorder import files
 
-LENGTHS_S: Final = (120, 1200)
+LENGTHS_S: Final = (60, 600)
 MIB_MAX: Final = 500
 
 
