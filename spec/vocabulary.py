@@ -76,6 +76,12 @@ REPEATED: Final = "leg_repeated"
 No request fails with it.
 """
 
+NO_WORKER: Final = "no_worker"
+"""The router refuses a request with this cause if it has no available engine on one side."""
+
+RETRACTED: Final = "the KV pages of its answer"
+"""The resource of ``Waited`` for a request that decode has retracted."""
+
 DRAINING: Final = "endpoint_draining"
 """A request that comes during a drain fails with this cause."""
 

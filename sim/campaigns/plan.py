@@ -42,7 +42,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 """The folder of ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed package."""
 
 MAIN: Final = "main"
-"""The default scenario of `kvpoll run`. Only its faults are drawn from the seed by default."""
+"""The default scenario of `kvpoll run`. It has ``draws_faults``, which its command leaves out."""
 
 FAULT_MODES: Final = ("all", "none", "scenario")
 """The values of --faults: one drawn fault of every kind, no fault, or those of the file."""
@@ -346,6 +346,8 @@ def prepare(
 
     path = find(plan.scenario)
     scenario = parse_scenario(Source(path, text), protocol, unpacked_name(path).stem)
+    if scenario.draws_faults and plan.fault_mode == "scenario" and plan.faults is None:
+        plan = replace(plan, faults="all")
     if plan.minutes is not None:
         scenario = replace(scenario, timing=replace(scenario.timing, hostile_s=plan.minutes * 60))
     # This comes before the adapter, which drops the expectations and their labels.

@@ -32,7 +32,8 @@ RESULTS: Final[dict[str, tuple[str, Callable[[Any], bool]]]] = {
         lambda result: result is None or isinstance(result, tuple),
     ),
     **dict.fromkeys(
-        ("load_prefix", "check_row"), ("True or False", lambda result: isinstance(result, bool))
+        ("load_prefix", "check_row", "is_available", "is_ready"),
+        ("True or False", lambda result: isinstance(result, bool)),
     ),
 }
 """The steps that return something: what it must be, and the check."""

@@ -298,7 +298,21 @@ class AwaitsSecondTransfer(DecodeHooks):
         self.open(job.request)
 
 
+class RetractionRaises(DecodeHooks):
+    """Retracting a request raises, because the pool cannot copy its KV to the host."""
+
+    def retract(self, job: Job) -> None:
+        self.stop("NotImplementedError in a retraction")
+
+
 # ------------------------------------------------------------------------------------------- router
+
+
+class ReadyWithAnyWorker(RouterHooks):
+    """The router is ready as soon as it has one engine, of either side."""
+
+    def is_ready(self) -> bool:
+        return any(map(self.is_available, self.topology.engines))
 
 
 class RetriesSameRoom(RouterHooks):
@@ -333,6 +347,8 @@ HOOKS_OF: Final[dict[str, tuple[type[Hooks], ...]]] = {
     "local_failure=alone": (DropsAlone,),
     "after_preemption=asks_prefill": (AsksPrefillAgain,),
     "after_preemption=carries_on": (HandsOverLostPages, AwaitsSecondTransfer),
+    "retraction=raises": (RetractionRaises,),
+    "router_ready=any_worker": (ReadyWithAnyWorker,),
     "router_retry=same_room": (RetriesSameRoom,),
 }
 """The hooks that carry out each answer other than the reference's."""

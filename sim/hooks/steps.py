@@ -287,6 +287,13 @@ class DecodeHooks(SchedulerHooks):
         """With ``staging_slots``: free the slot of a transfer that has ended."""
         self._next.free_slot(job, succeeded)
 
+    @step
+    def retract(self, job: Job) -> None:
+        """The pool is full: take all pages from a running request, which waits until they fit
+        again.
+        """
+        self._next.retract(job)
+
     @property
     def upstream(self) -> list[Pair]:
         """The requests that the router will send to this engine, and that have not arrived."""
@@ -325,6 +332,23 @@ class RouterHooks(Hooks):
     def connection_lost(self, request: Request, side: Side) -> None:
         """The fault ``connection_reset`` occurs: cancel both legs, and retry with a new room."""
         self._next.connection_lost(request, side)
+
+    @step
+    def health_checked(self, engine: str, has_passed: bool) -> None:
+        """A health check of an engine, such as ``P0``, has ended: count its result. Checks are sent
+        only from a disturbance until the engine is healthy again.
+        """
+        self._next.health_checked(engine, has_passed)
+
+    @step
+    def is_available(self, engine: str) -> bool:
+        """Whether an engine may get requests: it is healthy, and its circuit is not open."""
+        return self._next.is_available(engine)
+
+    @step
+    def is_ready(self) -> bool:
+        """What the router's own readiness check reports: each side has an available engine."""
+        return self._next.is_ready()
 
     def abandon(self, request: Request, cause: str) -> None:
         """Answer the client with an error, and cancel nothing."""

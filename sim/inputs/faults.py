@@ -280,7 +280,16 @@ def kinds() -> dict[str, Kind]:
 @functools.lru_cache(maxsize=1)
 def engine_kinds() -> dict[str, Kind]:
     """Return the kinds that only the simulator's optional mechanisms inject. None is ever drawn."""
-    return {name: kind for name, kind in table().items() if "run" in kind.tools and not kind.draw}
+    return {
+        name: kind
+        for name, kind in simulated_kinds().items()
+        if not kind.draw and kind.effect != "process_down"
+    }
+
+
+def simulated_kinds() -> dict[str, Kind]:
+    """Return every kind that a scenario may list."""
+    return {name: kind for name, kind in table().items() if "run" in kind.tools}
 
 
 # -- faults that a seed draws; reordering any two draws here changes the run of every seed

@@ -41,14 +41,11 @@ from kvpoll.spec.source import BadInput, Place, Source, nearest
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 """The folder of the bundled scenarios."""
 
-FORMAT: Final = 3
-"""The format of most of today's scenario files. The first two had no key ``format``."""
+FORMAT: Final = 5
+"""Today's format, in which answers take pages and the router checks health."""
 
-WITH_START_UP: Final = 4
-"""This format adds two steps of an ``order``, and defects of format 2.
-
-A file is written with the lowest number that can hold it, as a trace is.
-"""
+EARLIER_FORMATS: Final = (3, 4)
+"""Those that a file names in ``format``. The first two had no such key."""
 
 KEYS: Final = {
     "title": str,
@@ -61,6 +58,7 @@ KEYS: Final = {
     "workload": dict,
     "timing": dict,
     "faults": dict,
+    "draws_faults": bool,
     "order": list,
     "fault": tuple,
     "expect": tuple,
@@ -159,6 +157,7 @@ class Scenario:
     * model: optional behaviour of the engines.
     * logs: the messages that its race leaves in an engine's log (``sim/logs``).
     * fixed_in: the engine release that has fixed the race.
+    * draws_faults: unless a run says otherwise, its seed draws one fault of every kind.
     """
 
     title: str
@@ -183,6 +182,7 @@ class Scenario:
     model: Model = field(default_factory=Model)
     logs: tuple[str, ...] = ()
     fixed_in: str = ""
+    draws_faults: bool = False
 
     @property
     def digest(self) -> str:
@@ -405,6 +405,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         analogue=data.get("analogue", ""),
         logs=tuple(data.get("logs", ())),
         fixed_in=data.get("fixed_in", ""),
+        draws_faults=data.get("draws_faults", False),
         model=Model(**model),
         topology=topology,
         timing=Timing(**timing),
@@ -423,19 +424,19 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
 
 def _in_todays_format(source: Source) -> dict[str, Any]:
     """Return the data of a scenario file of any release. Raises BadInput for an unknown format."""
-    if "format" not in source.data:
-        from kvpoll.sim.migrations.scenarios import upgraded
-
-        return upgraded(source, SCENARIOS / "small")
-    number = source.data["format"]
-    if type(number) is not int or number not in (FORMAT, WITH_START_UP):
+    number = source.data.get("format")
+    is_known = number is None or (type(number) is int and number in (*EARLIER_FORMATS, FORMAT))
+    if not is_known:
         raise source.error(
             ("format",),
-            f"unknown scenario format {number!r}; "
-            f"this kvpoll reads format = {FORMAT} or {WITH_START_UP}, "
-            "and older files without that key",
+            f"unknown scenario format {number!r}; this kvpoll reads format = "
+            f"{EARLIER_FORMATS[0]} to {FORMAT}, and older files without that key",
         )
-    return source.data
+    if number == FORMAT:
+        return source.data
+    from kvpoll.sim.migrations.scenarios import upgraded
+
+    return upgraded(source, SCENARIOS / "small") | {"format": FORMAT}
 
 
 def _with_defects_of(source: Source, protocol: Protocol) -> Protocol:

@@ -12,8 +12,8 @@ from kvpoll.sim.inputs.faults import (
     NEEDS,
     REQUIRED,
     Fault,
-    engine_kinds,
     kinds,
+    simulated_kinds,
 )
 from kvpoll.sim.inputs.faults import table as all_kinds
 from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
@@ -62,6 +62,9 @@ def read_budget(
 
     for name in table:
         _refuse_fuzzer_fault(source, (*place, name), name)
+        if name in simulated_kinds().keys() - kinds().keys():
+            problem = f"a budget cannot have {name!r}; list it as a [[fault]]"
+            raise source.error((*place, name), problem)
     source.require_known(place, table, (TOTAL, *kinds()), "fault")
     source.require_forms(place, table, dict.fromkeys(table, int))
     counts = {name: count for name, count in table.items() if name != TOTAL}
@@ -88,7 +91,7 @@ def _read_fault(
     source: Source, index: int, table: Table, protocol: Protocol, topology: Topology
 ) -> Fault:
     place: Place = ("fault", index)
-    known = kinds() | engine_kinds()
+    known = simulated_kinds()
     _refuse_fuzzer_fault(source, (*place, "kind"), str(table.get("kind")))
     kind = known[read_kind(source, place, table, known, "fault")]
     required = [name for name, default in kind.parameters.items() if default == REQUIRED]
@@ -103,6 +106,9 @@ def _read_fault(
     if problem := kind.target_problem(target, parameters.get("activity", "")):
         raise source.error((*place, "target"), problem)
     trigger = table.get("trigger")
+    if kind.name == "late_start" and (trigger is not None or table.get("at_s")):
+        problem = "late_start begins with the run; leave out at_s and trigger, or use rank_crash"
+        raise source.error(place, problem)
     if trigger is not None:
         check_trigger(source, (*place, "trigger"), trigger, protocol, topology)
     return Fault(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any, Final
 
+from kvpoll.sim.inputs.router_settings import SWITCHES, RouterSettings
 from kvpoll.sim.inputs.scenario_checks import Table, require_above_0, require_choice, scalar_forms
 from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
 from kvpoll.sim.schedulers.cache_groups import GROUPS_MAX, SIDES, CacheGroup
@@ -26,9 +27,10 @@ def read_topology(source: Source) -> Topology:
     """Return the scenario's topology. Raises BadInput."""
     place = ("topology",)
     table = dict(source.data.get("topology", {}))
-    subtables = dict.fromkeys(("prefill", "decode", "groups"), dict)
+    subtables = dict.fromkeys(("prefill", "decode", "groups", "router"), dict)
     source.require_forms(place, table, {**scalar_forms(Topology), **subtables, "transport": str})
     table["groups"] = _read_groups(source, table.get("groups", {}))
+    table["router"] = _read_router(source, table.get("router", {}))
     prefill = _read_shape(source, "prefill", table.pop("prefill", {}))
     decode = _read_shape(source, "decode", table.pop("decode", {}))
     choices = {**CHOICES, "transport": tuple(TRANSPORTS), "adapter": ("", *ADAPTERS)}
@@ -48,6 +50,13 @@ def read_topology(source: Source) -> Topology:
     if problem := topology.check():
         raise source.error(place, f"invalid topology: {problem}")
     return topology
+
+
+def _read_router(source: Source, table: Table) -> RouterSettings:
+    place = ("topology", "router")
+    source.require_forms(place, table, scalar_forms(RouterSettings))
+    require_above_0(source, place, table, SWITCHES)
+    return RouterSettings(**table)
 
 
 def _read_groups(source: Source, tables: Table) -> tuple[CacheGroup, ...]:

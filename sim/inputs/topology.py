@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
+from kvpoll.sim.inputs.router_settings import RouterSettings
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.invariants import Bounds
-from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import covers
 from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
@@ -93,6 +93,9 @@ class Topology:
     * has_digest: engines without attempt numbers compare a digest of the prompt. If false, no
       engine does, and S5 checks which request has computed the KV that decode commits.
     * stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
+    * answers_take_pages: an answer takes decode's pages as it grows; see
+      ``sim/schedulers/answers.py``.
+    * router: its health checks and circuit breakers.
 
     The guarantees of the transport, which ``TRANSPORTS`` has presets for:
 
@@ -137,6 +140,8 @@ class Topology:
     avoids_draining: bool = True
     fails_over: bool = False
     has_digest: bool = True
+    answers_take_pages: bool = True
+    router: RouterSettings = field(default_factory=RouterSettings)
 
     def as_adapter(self, name: str) -> Topology:
         """Return this topology with the settings of an adapter. Raises BadInput if unknown."""
@@ -175,7 +180,8 @@ class Topology:
         chunk_s = self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s
         step_s = max(chunk_s, self.decode.iteration_s)
         stall_s = max(bounds.stall_s, self.stall_s, math.ceil(STEPS_PER_STALL * step_s))
-        return bounds._replace(stall_s=stall_s)
+        router_s = self.router.notices_failure_s if self.router.check_interval_s else None
+        return bounds._replace(stall_s=stall_s, router_s=router_s or bounds.router_s)
 
     @property
     def ranks(self) -> list[str]:
@@ -183,11 +189,16 @@ class Topology:
         return [*rank_names("P", self.prefill), *rank_names("D", self.decode)]
 
     @property
+    def engines(self) -> list[str]:
+        """The name of every engine, those of prefill first."""
+        prefill = [f"P{number}" for number in range(self.prefill.count)]
+        return prefill + [f"D{number}" for number in range(self.decode.count)]
+
+    @property
     def processes(self) -> set[str]:
         """Every node name that events can have: router, bootstrap servers, engines and ranks."""
         servers = (f"B{number}" for number in range(self.prefill.count))
-        engines = (NodeName.parse(rank).engine for rank in self.ranks)
-        return {"R", *servers, *engines, *self.ranks}
+        return {"R", *servers, *self.engines, *self.ranks}
 
     @property
     def node_names(self) -> set[str]:

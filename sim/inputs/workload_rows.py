@@ -47,11 +47,15 @@ NAME_THEM: Final = (
 NOT_JSON: Final = (
     "not a whole JSON object; is the line truncated? Fetch the file again, or delete the line"
 )
+NO_OBJECT: Final = (
+    "a request must be a JSON object that names its arrival time and both lengths; "
+    'write each as {"timestamp": 0, "input_length": 40, "output_length": 200}'
+)
 
 _OPEN_OBJECT: Final = re.compile(r"\s*\{(.*[\[{])?\s*")
 """A line that begins a JSON object, and ends with an opening bracket."""
 
-_ARRAY_START: Final = re.compile(r"\s*\[\s*([{\]]|$)")
+_ARRAY_START: Final = re.compile(r"\s*\[\s*([{[\]]|$)")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[\s,]*")
 
 Lines = Iterator[tuple[int, str]]
@@ -154,7 +158,7 @@ def _detect(path: Path, lines: Lines, is_header: IsHeader) -> tuple[Container, R
 
 def _require_object(path: Path, number: int, value: object) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise BadInput(f"{path}:{number}: {NOT_JSON}")
+        raise BadInput(f"{path}:{number}: {NO_OBJECT}")
     return value
 
 
@@ -163,7 +167,7 @@ def _json_lines(path: Path, lines: Lines) -> Rows:
         try:
             value = json.loads(line.rstrip().removesuffix(","))
         except (ValueError, RecursionError):
-            value = None
+            raise BadInput(f"{path}:{number}: {NOT_JSON}") from None
         yield number, _require_object(path, number, value)
 
 

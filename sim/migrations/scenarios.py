@@ -21,6 +21,12 @@ Document = dict[str, Any]
 TIMEOUT_BOUND_S: Final = 240.0
 """The only bound that format 2 put on a request that waits for a lost message: that of L1."""
 
+BEFORE_FORMAT_5: Final = {
+    "answers_take_pages": False,
+    "router": {"check_interval_s": 0, "breaker_failures": 0},
+}
+"""Up to format 4, only prompts took pages, and the router took every engine for available."""
+
 CORRECTED_PROFILES: Final = {
     "before-sglang-24772": "sglang-0.5.23+set-up-overwrites-failed",
     "before-sglang-27028": "after-sglang-27028+pp_decision=consensus_good_only",
@@ -74,10 +80,18 @@ REQUEST_KEYS: Final = {
 
 
 def upgraded(source: Source, bundled: Path) -> Document:
-    """Return the data of a file without ``format``, in today's format. Raises BadInput.
+    """Return the data of an earlier file, with the meaning of today's keys. Raises BadInput.
 
     bundled: the folder of the explorer's scenarios, which a counterexample may name as its model.
     """
+    data = source.data if "format" in source.data else _in_format_3(source, bundled)
+    topology = data.get("topology", {})
+    if not isinstance(topology, dict):
+        return data
+    return data | {"topology": BEFORE_FORMAT_5 | topology}
+
+
+def _in_format_3(source: Source, bundled: Path) -> Document:
     data = source.data
     if "model" in data and "workload" not in data:
         return _from_model(source)

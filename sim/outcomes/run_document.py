@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-from kvpoll.sim.inputs.order import FireDeadline, StartUp
-from kvpoll.sim.inputs.order_text import parse_line
-from kvpoll.sim.inputs.scenario import FORMAT, WITH_START_UP
+from kvpoll.sim.inputs.scenario import FORMAT
 from kvpoll.sim.inputs.scenario_text import Document, fault_entry
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.simulator.run import Outcome, Run
-from kvpoll.spec.defects import Defect
 from kvpoll.spec.trace import Admitted, Stream
 from kvpoll.statemachine.mapping import Sizes
 
@@ -31,7 +28,7 @@ def document_of(run: Run) -> Document:
         arrivals = _as_sent(run, arrivals)
     own_defects = [defect for defect in run.profile.defects if not defect.is_shipped]
     document = {
-        "format": _format_of(scenario.order, own_defects),
+        "format": FORMAT,
         "title": scenario.title,
         "story": scenario.story,
         "profile": run.profile.name,
@@ -46,15 +43,6 @@ def document_of(run: Run) -> Document:
         "defect": {defect.name: dict(defect.entry) for defect in own_defects},
     }
     return _without_empty(document)
-
-
-def _format_of(order: Sequence[str], defects: Sequence[Defect]) -> int:
-    """Return the lowest format that can hold these steps and defects."""
-    for step in map(parse_line, order):
-        if isinstance(step, StartUp) or (isinstance(step, FireDeadline) and step.is_alone):
-            return WITH_START_UP
-    is_newer = any(defect.needs or "format" in defect.entry for defect in defects)
-    return WITH_START_UP if is_newer else FORMAT
 
 
 def expected_of(outcome: Outcome, about: str = "") -> dict[str, Any]:

@@ -48,10 +48,15 @@ class Ignored(NamedTuple):
 
 IGNORED: Final = {
     "run": Ignored("the simulator", _OF_OTHER_SIDE),
-    "explore": Ignored("the explorer", (*_OF_OTHER_SIDE, "numbers_messages", "stall_s")),
+    "explore": Ignored(
+        "the explorer", (*_OF_OTHER_SIDE, "router", "numbers_messages", "stall_s")
+    ),
     "real": Ignored(
         "--real",
-        (*_OF_OTHER_SIDE, *_NETWORK, *_SKEWS, "link_bytes_per_s", "kv_bytes_per_token"),
+        (
+            *_OF_OTHER_SIDE, "router", *_NETWORK, *_SKEWS, "link_bytes_per_s",
+            "kv_bytes_per_token",
+        ),
     ),
     "pull": Ignored(
         "the pull protocol",
@@ -99,7 +104,7 @@ FEATURE_OF: Final = {
 """For a decision of a profile, the key of ``[model]`` without which it never arises."""
 
 READ_UNDER_PULL: Final = (
-    *PULL_SETTINGS, "resend", "health", "router_retry", "listener", "peer_socket",
+    *PULL_SETTINGS, "resend", "health", "router_retry", "router_ready", "listener", "peer_socket",
     "transfer_worker", "agent_cache", "group_failures",
 )  # fmt: skip
 """The pull protocol's own settings, and those of the router and the transport that it shares."""
@@ -149,6 +154,10 @@ def changed_keys(scenario: Scenario) -> list[str]:
     if "numbers_messages" not in scenario.source.text:
         # The user has not set it. Only the migration of an older format can have changed it.
         del values["numbers_messages"]
+    # A tool that lacks these does what their value asks for.
+    del values["answers_take_pages"]
+    if scenario.topology.router.is_blind:
+        del values["router"]
     return [key for key, value in values.items() if value != defaults[key]]
 
 

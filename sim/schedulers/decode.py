@@ -7,9 +7,10 @@ from functools import partial
 from typing import Any, ClassVar, Final
 
 from kvpoll.sim.schedulers import deep_queues
+from kvpoll.sim.schedulers.answers import Answers
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.lockstep import LockstepGroup
-from kvpoll.sim.schedulers.messages import Commands
+from kvpoll.sim.schedulers.messages import Command, Commands
 from kvpoll.sim.schedulers.scheduler import NOTHING_TO_DO, Scheduler
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Job, WorkerEngine, rank_config
 from kvpoll.spec.trace import Decided, Pair
@@ -41,9 +42,11 @@ class DecodeScheduler(Scheduler):
     """Schedules the requests of one decode rank.
 
     waiting: the requests that do not run yet, whose next step the ranks must agree on.
+    answers: the answers of the running requests, if they take pages.
     """
 
     rank: Receiver
+    answers: Answers | None = None
     QUEUES: ClassVar = ("Preallocation", "Transfer")
     GAUGES: ClassVar = {
         "Preallocation": "num_decode_prealloc_queue_reqs",
@@ -69,6 +72,8 @@ class DecodeScheduler(Scheduler):
         self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, pp, tp))
         self.waiting: dict[str, Job] = {}
         self._queues_at_arrival = queues_at_arrival(self.host.profile)
+        if engine.answers_take_pages:
+            self.answers = Answers(self)
         self._rest()
 
     def kept(self) -> dict[str, int]:
@@ -187,6 +192,12 @@ class DecodeScheduler(Scheduler):
                 reports = dict.fromkeys(aborted, UNKNOWN) | reports
         if self.waiting:
             self._decide(reports)
+        if self.answers is not None:
+            free_pages = self.answers.take_pages(memory.pages)
+            if free_pages != memory.pages:
+                memory = memory._replace(pages=free_pages)
+            if self.rank.stopped:
+                return
         self._admit(reports, memory)
         self._rest()
 
@@ -199,6 +210,8 @@ class DecodeScheduler(Scheduler):
                     self.rank.drain()
                 case ("generated", rid):
                     self._generated(rid)
+                case ("grown", rid) if self.answers is not None:
+                    self.answers.want(rid)
                 case ("sampled", rid):
                     self._sampled(rid)
                 case ("abort", rid, cause) if rid in self.jobs:
@@ -239,6 +252,8 @@ class DecodeScheduler(Scheduler):
         self._move(job, "RequestArrived")
 
     def _move(self, job: Job, fact: str) -> None:
+        if self.answers is not None and job.state.state == "Running":
+            self.answers.end(job)
         is_gone = self.move(self.host.machines.decode_request, job, fact)
         if job.state.state in self.QUEUES:
             self.waiting[job.request.rid] = job
@@ -334,6 +349,8 @@ class DecodeScheduler(Scheduler):
         """Start to decode a request from the pages that were transferred."""
         self.rank.commit(job.own.pair)
         self._move(job, "TransferAgreed")
+        if self.answers is not None:
+            self.answers.begin(job)
         if self.index == 0:
             step_s = self.engine.shape.iteration_s * self.engine.pace(self.node)
             self.host.after(step_s, self._first_token, job.request, step_s)
@@ -351,9 +368,10 @@ class DecodeScheduler(Scheduler):
         if self.collectives.size == 1:
             self.host.leg_answered(self.node, request, "decode", None)
         else:
-            self.commands.append(("sampled", request.rid))
-            self.turns.wake()
-        if request.output_tokens > 1:
+            self.share(("sampled", request.rid))
+        if self.answers is not None:
+            self.answers.first_token(request.rid, step_s)
+        elif request.output_tokens > 1:
             self.host.after(step_s * (request.output_tokens - 1), self._last_token, request.rid)
         else:
             self._last_token(request.rid)
@@ -370,8 +388,16 @@ class DecodeScheduler(Scheduler):
         if self.collectives.size == 1 and not self.pauses:
             self._generated(rid)
         else:
-            self.commands.append(("generated", rid))
-            self.turns.wake()
+            self.share(("generated", rid))
+
+    def end_answer(self, rid: str) -> None:
+        """End a request whose answer has taken pages."""
+        self._last_token(rid)
+
+    def share(self, command: Command) -> None:
+        """Give a command to every rank of the group, in their next turn."""
+        self.commands.append(command)
+        self.turns.wake()
 
     def _generated(self, rid: str) -> None:
         job = self.jobs.get(rid)
@@ -383,3 +409,15 @@ class DecodeScheduler(Scheduler):
         self._move(job, fact)
         self.finish(job)
         self.turns.wake()
+
+    def finish(self, job: Job) -> None:
+        if job.was_retracted:
+            self._free(job.own)
+        else:
+            super().finish(job)
+
+    def retract(self, job: Job) -> None:
+        """Take all pages from a running request, which waits until they fit again."""
+        if self.answers is not None and self.answers.suspend(job):
+            DecodeScheduler.finish(self, job)  # The hook ``finish`` is for the end of a request.
+            job.was_retracted = True

@@ -43,6 +43,7 @@ class KVMemory(Pool):
         self.contents: dict[str, dict[int, Placed]] = {}
         self.rows: dict[int, RowOwner] = {}
         self.fail_next: list[Callable[[], None]] = []
+        self._answer_pages: dict[Pair, int] = {}
 
     def reserve(self, incarnation: Incarnation, count: int) -> tuple[int, ...] | None:
         if self.fail_next:
@@ -64,13 +65,31 @@ class KVMemory(Pool):
             )
         return pages
 
+    def extend(self, incarnation: Incarnation, count: int) -> None:
+        """Allocate attention pages for an answer. A defect may have left fewer than ``count``."""
+        remaining = max(0, len(self.free) - count)
+        pages = tuple(self.free[remaining:])
+        del self.free[remaining:]
+        pair = incarnation.pair
+        self.held[pair] = self.held.get(pair, ()) + pages
+        if self.cache is not None:
+            self._answer_pages[pair] = self._answer_pages.get(pair, 0) + len(pages)
+        self.host.emit(Reserved(self.host.now, self.node, "kv", incarnation, pages))
+
+    def _in_all_groups(self, pair: Pair) -> tuple[int, ...]:
+        """Return the pages of a request's prompt in every cache group, and those of its answer."""
+        pages = self.held.get(pair, ())
+        prompt = len(pages) - self._answer_pages.get(pair, 0)
+        return (self.spread(pages[:prompt]) if prompt else ()) + pages[prompt:]
+
     def release(self, incarnation: Incarnation) -> None:
         if self.cache is None:
             super().release(incarnation)
             return
-        pages = self.held.pop(incarnation.pair, ())
-        self.free.extend(pages)
-        used = sum(len(self.spread(prompt)) for prompt in self.held.values())
+        pages = self._in_all_groups(incarnation.pair)
+        self.free.extend(self.held.pop(incarnation.pair, ()))
+        self._answer_pages.pop(incarnation.pair, None)
+        used = sum(len(self._in_all_groups(pair)) for pair in self.held)
         free = self.size * len(self.cache.groups) - used
         self.host.emit(
             Released(
@@ -78,7 +97,7 @@ class KVMemory(Pool):
                 node=self.node,
                 pool="kv",
                 incarnation=incarnation,
-                pages=self.spread(pages),
+                pages=pages,
                 free=free,
             )
         )

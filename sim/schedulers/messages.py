@@ -18,12 +18,14 @@ Command = (
     | tuple[Literal["abort"], str, str]
     | tuple[Literal["drain"]]
     | tuple[Literal["sampled"], str]
+    | tuple[Literal["grown"], str]
     | tuple[Literal["generated"], str]
 )
 """A command to a scheduler has its name first, and then its arguments.
 
 The router sends ("open", request), ("abort", request id, cause) and ("drain",). Decode's first
-rank sends its group ("sampled", request id) and ("generated", request id).
+rank sends its group ("sampled", request id), ("grown", request id) and
+("generated", request id).
 """
 
 Commands = tuple[Command, ...]

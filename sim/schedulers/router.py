@@ -9,9 +9,10 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
 
 from kvpoll.sim.schedulers.messages import Command
+from kvpoll.sim.schedulers.router_health import CLIENT_ERRORS, EngineHealth
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.trace import Admitted, GivenUp, Resulted
-from kvpoll.spec.vocabulary import DECLINED, DRAINING
+from kvpoll.spec.trace import Admitted, GivenUp, HealthReported, Resulted
+from kvpoll.spec.vocabulary import DECLINED, DRAINING, NO_WORKER
 from kvpoll.statemachine.mapping import map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request, contacts, replica_names
@@ -41,7 +42,7 @@ class RouterHost(Protocol):
     def after(self, delay_s: float, function: Callable[..., None], /, *arguments: Any) -> object:
         """Call a function later."""
 
-    def emit(self, event: Admitted | GivenUp | Resulted, /) -> None:
+    def emit(self, event: Admitted | GivenUp | HealthReported | Resulted, /) -> None:
         """Trace an event."""
 
     def mark(self, node: str, mark: str) -> None:
@@ -72,8 +73,8 @@ class Fleet(Protocol):
     fails_over: bool
     knows_failovers: bool
 
-    def share(self, tokens: int) -> float:
-        """Return the fraction of its ranks' capacity that a prompt takes (``share_of``)."""
+    def share(self, request: Request) -> float:
+        """Return the fraction of its ranks' capacity that a request takes (``share_of``)."""
 
     def command(
         self, engine: str, leader: str, request: Request, message: str, command: Command
@@ -99,14 +100,19 @@ class Router:
     stayed: how many clients were to leave when they already had their response.
     attempts: the latest attempt in each room that was named or reused.
     override, reuse_room, before_dispatch: where faults intervene (``FaultRouter``).
+    health: what it knows of the engines. Without it, the router takes every engine for available.
     FORGETTABLE: the records, which decide nothing and so are no part of an explored state.
     """
 
     FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s", "prefilled", "stayed"}
+    health: EngineHealth | None = None
+    _was_ready: bool | None = None
 
-    def __init__(self, host: RouterHost, fleet: Fleet) -> None:
+    def __init__(self, host: RouterHost, fleet: Fleet, health: EngineHealth | None = None) -> None:
         self.host = host
         self.fleet = fleet
+        if health is not None:
+            self.health = health
         self.active: dict[str, tuple[Request, Routed]] = {}
         self.computing: set[str] = set()
         self.prefilled: set[str] = set()
@@ -158,6 +164,10 @@ class Router:
         self._add_load(request, sign=1)
         self.active[rid] = (request, Routed())
         self._trace_admission(request)
+        if not all(self.is_available(self._engine(side, request)) for side in SIDES):
+            host.emit(GivenUp(t=host.now, node="R", pair=pair, cause=NO_WORKER))
+            self._answer(request, Routed(cause=NO_WORKER), ok=False)
+            return request
         for hook in self.before_dispatch:
             hook(request)
         if fleet.prefill_first:
@@ -176,13 +186,56 @@ class Router:
         return request
 
     def _choose_engine(self, letter: str, count: int, turn: int) -> int:
-        """Take a side's engines in turn, without those that drain if any other is left."""
-        away = self.draining | self.scaled_down
-        if away and self.fleet.avoids_draining:
-            serving = [number for number in range(count) if f"{letter}{number}" not in away]
-            if serving:
-                return serving[turn % len(serving)]
-        return turn % count
+        """Take a side's available engines in turn, without those that drain if any is left."""
+        available = [number for number in range(count) if self.is_available(f"{letter}{number}")]
+        away = self.draining | self.scaled_down if self.fleet.avoids_draining else ()
+        serving = [number for number in available if f"{letter}{number}" not in away]
+        candidates = serving or available or range(count)
+        return candidates[turn % len(candidates)]
+
+    # -- what it knows of the engines
+
+    def is_available(self, engine: str) -> bool:
+        """Return whether an engine may get requests."""
+        return self.health is None or self.health.is_available(engine, self.host.now)
+
+    def is_ready(self) -> bool:
+        """Return what the router's own readiness check reports: each side has an engine."""
+        assert self.health is not None
+        sides = {
+            NodeName.parse(name).role for name in self.health.checks if self.is_available(name)
+        }
+        return len(sides) == len(SIDES)
+
+    def report_readiness(self) -> None:
+        """Trace what the readiness check reports, if that has changed."""
+        is_ready = self.is_ready()
+        if is_ready != self._was_ready:
+            self._was_ready = is_ready
+            self.host.emit(HealthReported(t=self.host.now, node="R", healthy=is_ready))
+
+    def health_checked(self, engine: str, has_passed: bool) -> None:
+        """Take the result of one health check."""
+        assert self.health is not None
+        check = self.health.checks[engine]
+        was_healthy = check.is_healthy
+        check.record(has_passed)
+        if was_healthy and not check.is_healthy:
+            self.host.mark("R", "worker_unhealthy")
+
+    def _count_outcome(self, health: EngineHealth, request: Request, cause: str | None) -> None:
+        """Give the circuit breakers of both engines the outcome of a request that they have had."""
+        is_refused = cause == NO_WORKER or (cause == DRAINING and self.fleet.avoids_draining)
+        if is_refused or cause == "client_left":
+            return
+        for side in SIDES:
+            breaker = health.breakers[self._engine(side, request)]
+            if breaker.record(self.host.now, cause is None or cause in CLIENT_ERRORS):
+                self.host.mark("R", "circuit_opened")
+                self.report_readiness()
+                self.host.after(health.settings.breaker_open_s, self.report_readiness)
+
+    # -- dispatch
 
     def _trace_admission(self, request: Request) -> None:
         admitted = Admitted(
@@ -193,7 +246,7 @@ class Router:
             prefill=self._ranks("prefill", request),
             decode=self._ranks("decode", request),
             writers=self._writers(request),
-            share=self.fleet.share(request.input_tokens),
+            share=self.fleet.share(request),
         )
         self.host.emit(admitted)
 
@@ -433,6 +486,7 @@ class Router:
         self.prefilled.discard(request.rid)
         self._add_load(request, sign=-1)
         ttft_s = host.now - request.t if ok else None
+        cause = None
         if ttft_s is not None:
             self.succeeded += 1
             self.ttft_s.append(ttft_s)
@@ -450,6 +504,8 @@ class Router:
                 ttft_s=ttft_s,
             )
         )
+        if self.health is not None:
+            self._count_outcome(self.health, request, cause)
 
     def cancel(self, request: Request, side: str | None, cause: str) -> None:
         """Abort one leg of a request, or both. No effect on a leg that is not open."""

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Container
 from functools import partial
 from random import Random
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.reader import ReadRunner
@@ -44,8 +44,11 @@ class Simulated(EngineHost, ABC):
     alive: whether each engine and bootstrap server is up.
     epochs: the latest process instance of each.
     survivors: for an engine that was replaced while paused, the epoch of the old process.
+    RUNS_FREELY: neither the explorer nor an order chooses the steps. Only then do answers take
+        pages, and does the router check health.
     """
 
+    RUNS_FREELY: ClassVar = False
     profile: Profile
     machines: Machines
     topology: Topology = Topology()

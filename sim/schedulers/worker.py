@@ -61,6 +61,10 @@ class WorkerEngine(Protocol):
     has_digest: bool
 
     @property
+    def answers_take_pages(self) -> bool:
+        """Return whether answers take pages, which only a timed simulation can model."""
+
+    @property
     def host(self) -> EngineHost:
         """Return the host of its ranks."""
 
@@ -131,9 +135,11 @@ class Job:
     computed, chunks: the tokens that prefill has computed, and in how many chunks.
     aborted: the cause, if the scheduler was asked to abort it.
     was_given_pages: the scheduler has reached the step that hands pages to the rank.
+    was_retracted: decode has released its transfer, so any pages are the scheduler's own.
     """
 
     entry: Entry
+    was_retracted = False
 
     def __init__(self, request: Request, own: Incarnation) -> None:
         self.request = request

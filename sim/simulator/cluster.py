@@ -7,10 +7,12 @@ from typing import Final
 
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Router
+from kvpoll.sim.schedulers.router_health import EngineHealth
 from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, PrefillEngine
+from kvpoll.sim.simulator.health_checker import HealthChecker
 from kvpoll.sim.simulator.transport import Transport
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.node_name import NodeName
@@ -43,6 +45,8 @@ class Cluster:
         self.decode = [self.make_decode(number) for number in range(self.topology.decode.count)]
         self._engines = {engine.name: engine for engine in self.engines()}
         self.router = self.make_router()
+        health = self.router.health
+        self._checker = health and HealthChecker(world, self.router, health, self._engines)
         self.leg_answered = self.router.leg_answered
         self._engine_of = {rank: self._engines[engine_of(rank)] for rank in self.topology.ranks}
         world.cluster = self
@@ -60,19 +64,30 @@ class Cluster:
         return DecodeEngine(self.world, number)
 
     def make_router(self) -> Router:
-        return Router(self.world, Fleet(self))
+        return Router(self.world, Fleet(self), self.make_health())
+
+    def make_health(self) -> EngineHealth | None:
+        settings = self.topology.router
+        if settings.is_blind or not self.world.RUNS_FREELY:
+            return None
+        return EngineHealth(settings, self.topology.engines)
 
     def engines(self) -> list[Engine]:
         """Return all engines, prefill first."""
         return [*self.prefill, *self.decode]
 
-    def start(self, servers_late: Collection[str] = ()) -> None:
-        """Start every engine, and every bootstrap server except those in ``servers_late``."""
-        for server in self.servers:
-            if server.name not in servers_late:
+    def start(self, late: Collection[str] = ()) -> None:
+        """Start the router, and every engine and bootstrap server that is not ``late``."""
+        for server, engine in zip(self.servers, self.prefill, strict=True):
+            if server.name not in late and engine.name not in late:
                 server.start()
         for engine in self.engines():
-            engine.start()
+            if engine.name in late:
+                engine.stay_down()
+            else:
+                engine.start()
+        if self._checker is not None:
+            self._checker.start()
 
     # -- lookup by name
 
@@ -115,9 +130,11 @@ class Cluster:
     # -- disturbances
 
     def disturb(self, target: str) -> None:
-        """Start the heartbeats that could notice a change to ``target`` or its links."""
+        """Start the heartbeats and checks that could notice a change to ``target`` or its links."""
         for engine in self.engines():
             engine.disturb(target)
+        if self._checker is not None:
+            self._checker.disturb(target)
 
     def pause(self, target: str) -> Callable[[], None]:
         """Pause a process. Returns the function that resumes it."""
@@ -229,16 +246,21 @@ class FleetShape:
         self.knows_failovers = has_identity or topology.prefill_first
         self.draw = host.random("rooms").getrandbits
 
-    def share(self, tokens: int) -> float:
-        """Return the fraction of the capacity that a prompt takes.
+    def share(self, request: Request) -> float:
+        """Return the fraction of the capacity that a request takes.
 
         The capacity is what can be served within ``admission_timeout_s``.
         """
         topology = self.host.topology
         within_s = self.host.profile.number("admission_timeout_s")
-        return share_of(
+        tokens = request.input_tokens
+        share = share_of(
             tokens, topology.page_tokens, self.prefill, self.decode, topology.tokens_per_s, within_s
         )
+        if not (self.host.RUNS_FREELY and topology.answers_take_pages):
+            return share
+        pages = -(-(tokens + request.output_tokens - 1) // topology.page_tokens)
+        return max(share, min(1.0, pages / self.decode.kv_pages))
 
 
 class Fleet(FleetShape):

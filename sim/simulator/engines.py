@@ -24,7 +24,7 @@ from kvpoll.statemachine.decisions import probes_ranks, reports_healthy, watches
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.host import PeerInstance, Request, rank_name
+from kvpoll.statemachine.ranks.host import PeerInstance, Request, rank_name, replica_names
 from kvpoll.statemachine.ranks.rank import Rank
 
 
@@ -99,6 +99,11 @@ class Engine(ABC):
         return self.host.topology.groups
 
     @property
+    def answers_take_pages(self) -> bool:
+        """Return whether answers take pages, which only a timed simulation can model."""
+        return self.host.RUNS_FREELY and self.host.topology.answers_take_pages
+
+    @property
     def ranks(self) -> dict[str, Rank]:
         """Return the sender or receiver of each worker."""
         return {node: worker.rank for node, worker in self.workers.items()}
@@ -126,6 +131,12 @@ class Engine(ABC):
         for node in self.workers:
             host.emit(NodeStarted(t=host.now, node=node, epoch=self.epoch))
         self.ready()
+
+    def stay_down(self) -> None:
+        """Trace that no rank is running yet, although the rest of the cluster starts."""
+        for dp in range(self.shape.sizes.dp):
+            for node in replica_names(self.name, self.shape.sizes, dp):
+                self.host.emit(NodeStopped(t=self.host.now, node=node, epoch=self.epoch))
 
     def crash(self) -> None:
         """Kill the process tree. A rank that dies takes its engine with it, as in SGLang."""
@@ -185,13 +196,17 @@ class Engine(ABC):
 
     def report_health(self) -> None:
         """Trace what the health endpoint reports."""
+        self.host.emit(HealthReported(t=self.host.now, node=self.process, healthy=self.is_healthy))
+
+    @property
+    def is_healthy(self) -> bool:
+        """Return what the health endpoint reports."""
         workers = self.workers.values()
         is_ready = all(
             worker.rank.can_serve() and not worker.rank.is_draining for worker in workers
         )
         is_running = all(worker.is_running for worker in workers)
-        healthy = reports_healthy(self.host.profile, self.up, is_ready, is_running)
-        self.host.emit(HealthReported(t=self.host.now, node=self.process, healthy=healthy))
+        return reports_healthy(self.host.profile, self.up, is_ready, is_running)
 
     # -- heartbeats
 

@@ -14,6 +14,7 @@ from kvpoll.sim.simulator.injection import (
     traced_kind,
     traced_node,
 )
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import EVENTS, FaultBegan, engine_of
 
 ROUNDING_S: Final = 1e-6
@@ -114,4 +115,10 @@ class Injector(Injection[Cluster_co]):
 
     def down_from_the_start(self) -> set[str]:
         """Return the processes that a fault keeps down from time 0. They start when it ends."""
-        return {fault.target for fault in self.faults if fault.is_down_from_the_start}
+        # A crash at time 0 kills an engine that has started.
+        return {
+            engine_of(fault.target)
+            for fault in self.faults
+            if fault.is_down_from_the_start
+            and ("at_start" in fault.kind.traits or NodeName.parse(fault.target).is_bootstrap)
+        }

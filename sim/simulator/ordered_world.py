@@ -68,6 +68,7 @@ class OrderedWorld(World):
     """
 
     KEEPS_TIME = False  # An order is checked as the explorer, which finds it, checks it.
+    RUNS_FREELY = False
     is_held = False
     is_cut = False
     as_explored = False

@@ -22,7 +22,9 @@ from kvpoll.sim.inputs.order import StartUp
 from kvpoll.sim.inputs.order_text import parse_line
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
+from kvpoll.sim.schedulers.answers import RESUMED, Answers
 from kvpoll.sim.schedulers.decode import DecodeScheduler
+from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.simulator.call_names import REPEATERS
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.collector import collecting_rarely
@@ -47,9 +49,16 @@ from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 UP_S = 5.0
 """Every rank has registered by this time, if no fault interferes."""
 PROBE_GAP_S = 0.25
+ROUTER_POLL_S = 5.0
+"""The probes begin at most this long after the router has all its engines back."""
 PROBE = (1024, 8)
 """A probe request has this many input and output tokens."""
-GENERATING = (DecodeScheduler._first_token, DecodeScheduler._last_token, PullDecode._end)
+GENERATING = (
+    DecodeScheduler._first_token,
+    DecodeScheduler._last_token,
+    Answers.last_token,
+    PullDecode._end,
+)
 """These calls are pending while a simulated decode engine generates tokens."""
 Progress = Callable[[float, float], None]
 
@@ -307,10 +316,12 @@ class Run:
         arrivals_text = repr([tuple(arrival) for arrival in arrivals])
         workload = hashlib.sha256(arrivals_text.encode()).hexdigest()[:12]
         topology = self.scenario.topology
-        stall_s = topology.bounds(self.protocol.bounds).stall_s
+        usual = self.protocol.bounds
+        bounds = topology.bounds(usual)
         optional: dict[str, Any] = {
             "adapter": topology.adapter,
-            "stall_s": None if stall_s == self.protocol.bounds.stall_s else stall_s,
+            "stall_s": None if bounds.stall_s == usual.stall_s else bounds.stall_s,
+            "router_s": None if bounds.router_s == usual.router_s else bounds.router_s,
             "hook_defects": [
                 defect.name for defect in self.profile.defects if defect.has_only_hooks
             ],
@@ -428,8 +439,12 @@ def run_healed_phase(
     while cluster.router.draining and world.now < give_up_at:
         advance(world.now + 1.0)
     advance(world.now + timing.grace_s)
+    recovered_s = world.now
+    _await_router(cluster.router, recovered_s, advance)
     world.emit(Healed(world.now, "R"))
     for number in range(timing.probes):
+        # The late failure of an earlier request may open a circuit again.
+        _await_router(cluster.router, recovered_s, advance)
         cluster.router.submit(f"probe{number}", *PROBE)
         advance(world.now + PROBE_GAP_S)
     while True:
@@ -472,17 +487,31 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
     quiet_s = quiet_time_s(timing, world.protocol, world.profile)
     aftermath_s = min(quiet_s, remembered_s(world.profile) + world.bounds.stall_s)
     while True:
-        renewals = world.marks.get("deadline_renewed")
+        renewals = _renewals(world)
         generates_until_s = world.env.last_due_s(GENERATING)
         advance(world.now + quiet_s)
         is_busy = max(generates_until_s, world.env.last_due_s(GENERATING)) > world.now - quiet_s / 2
         if world.last_effect_s > world.now - aftermath_s:
             _await_effect(world, world.last_effect_s, advance)
-        elif world.marks.get("deadline_renewed") == renewals and not is_busy:
+        elif _renewals(world) == renewals and not is_busy:
             break
     has_periodic_call = world.env.last_due_s(REPEATERS) > world.now
     if has_periodic_call and not world.topology.counts_attempts:
         advance(world.now + expiry_s(world.profile))
+
+
+def _renewals(world: World) -> int:
+    """Count how often a request has been given more time."""
+    return world.marks.get("deadline_renewed", 0) + world.marks.get(RESUMED, 0)
+
+
+def _await_router(router: Router, recovered_s: float, advance: Callable[[float], None]) -> None:
+    """Run until the router uses every engine again, or until it must know that they work."""
+    health = router.health
+    if health is None:
+        return
+    while (left_s := health.knows_recovery_s(recovered_s) - router.host.now) > 0:
+        advance(router.host.now + min(left_s, ROUTER_POLL_S) + 1e-6)
 
 
 def _await_effect(world: World, due_s: float, advance: Callable[[float], None]) -> None:

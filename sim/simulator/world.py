@@ -96,6 +96,7 @@ class World(Simulated):
     """
 
     KEEPS_TIME: ClassVar = True
+    RUNS_FREELY: ClassVar = True
     wants: Callable[..., object]
     emit: Callable[..., None]
 

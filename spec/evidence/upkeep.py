@@ -177,6 +177,21 @@ class FalselyHealthy(Evidence, frozen=True):
     reason: Evidence
 
 
+class RouterWithoutSide(Evidence, frozen=True):
+    """The router is ready, although all engines of one side are down."""
+
+    TEXT = "says it is ready, but no {side} engine is running"
+    PLAIN = "the router reports that it is ready, but no {side} engine is running"
+    side: str
+
+
+class RouterRefuses(Evidence, frozen=True):
+    """The router is ready, and refuses a request for want of an engine."""
+
+    TEXT = "says it is ready, but refuses a request because it has no available engine"
+    PLAIN = "the router reports that it is ready, but has no available engine for a request"
+
+
 class UnreportedPeer(Evidence, frozen=True):
     """A decode fails every request of a healthy prefill, and its health does not show it."""
 

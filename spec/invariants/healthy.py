@@ -16,6 +16,7 @@ from kvpoll.spec.invariants.monitor import (
     RequestMonitor,
     with_servers,
 )
+from kvpoll.spec.invariants.retractions import Retractions
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import DRAINING
@@ -80,7 +81,7 @@ class _Load:
             self.full_t = min(self.full_t, t + recover_s) if self.shares else t
 
 
-class HealthyRequests(RequestMonitor):
+class HealthyRequests(Retractions, RequestMonitor):
     """Follows the requests that are *healthy*, for L8, L10 and L11.
 
     A request is healthy until it is GivenUp, another request takes its room, one of its ranks or
@@ -302,6 +303,8 @@ class HealthyRequests(RequestMonitor):
             self._published.remember(pair, self._published.get(pair, frozenset()) | {event.node})
 
     def on_reserved(self, event: trace.Reserved) -> None:
+        if self._retracted:
+            super().on_reserved(event)
         if event.pool == "kv" and self._isolates:
             pair = event.incarnation.pair
             if self._requests:
@@ -309,7 +312,7 @@ class HealthyRequests(RequestMonitor):
             self._holders.add((event.node, pair))
 
     def on_released(self, event: trace.Released) -> None:
-        if event.pool == "kv":
+        if event.pool == "kv" and not self.is_retracted(event):
             pair = event.incarnation.pair
             if self._requests:
                 pair = self.request_of(event.node, event.incarnation)

@@ -177,7 +177,7 @@ class Isolated(HealthyRequests, TimedMonitor):
             self._written.add(pair)
 
     def on_released(self, event: trace.Released) -> None:
-        if event.pool == "kv":
+        if event.pool == "kv" and not self.is_retracted(event):
             super().on_released(event)
             self._decoding.discard((event.node, event.incarnation.pair))
             self._moved_t[event.node] = event.t

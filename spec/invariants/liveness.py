@@ -24,6 +24,7 @@ from kvpoll.spec.invariants.monitor import (
     ends,
     with_servers,
 )
+from kvpoll.spec.invariants.retractions import Retractions
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
@@ -222,7 +223,7 @@ class BoundedEnd(RequestMonitor, OutageMonitor, TimedMonitor):
             self.violate(deadline, ending.router, pair, liveness.Unanswered(age_s))
 
 
-class Recover(RequestMonitor, TimedMonitor):
+class Recover(Retractions, RequestMonitor, TimedMonitor):
     """L4. Every request Admitted after Healed is Resulted ok within ``recover_s``. The violation is
     at the answer when it is not ok, else at the deadline, on the router.
 
@@ -272,6 +273,8 @@ class Recover(RequestMonitor, TimedMonitor):
         )
 
     def on_released(self, event: trace.Released) -> None:
+        if self.is_retracted(event):
+            return
         admitted_t = self._decoding.pop((event.node, event.incarnation.pair), None)
         if admitted_t is not None and self._pending:
             self._served(event.t, event.node, admitted_t)

@@ -107,6 +107,7 @@ class Bounds(NamedTuple):
     failing_s: how long a decode may fail every request of a prefill without reporting it (O2). 0
         sets no limit: the explorer's ranks forget what they would report.
     queue_s: how long prefill may keep a computed request whose waiting decode has stopped (L9).
+    router_s: how long the router's health checks may take to show that an engine is down (O2).
     """
 
     end_s: float
@@ -128,6 +129,7 @@ class Bounds(NamedTuple):
     is_real: bool = False
     failing_s: float = 15.0
     queue_s: float = 0.0
+    router_s: float = 185.0
 
 
 class Cut(NamedTuple):

@@ -12,6 +12,7 @@ from kvpoll.spec.evidence.rendering import Evidence
 from kvpoll.spec.invariants.failing_pairs import FailingPairs
 from kvpoll.spec.invariants.monitor import Monitor, TimedMonitor
 from kvpoll.spec.invariants.ranks import Meetings
+from kvpoll.spec.invariants.router_readiness import RouterReadiness
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
 
@@ -62,7 +63,7 @@ class MetricTruth(Monitor):
         self._queues.pop(event.node, None)
 
 
-class HealthTruth(FailingPairs, TimedMonitor):
+class HealthTruth(FailingPairs, RouterReadiness, TimedMonitor):
     """O2. An engine stops reporting healthy within ``propagate_s`` of evidence that no request can
     finish on it.
 
@@ -72,7 +73,8 @@ class HealthTruth(FailingPairs, TimedMonitor):
     registered but does not know one (404). An engine with a paused rank cannot report, and gets
     ``propagate_s`` again when it resumes.
 
-    ``FailingPairs`` adds the case in which only the requests of one prefill engine cannot finish.
+    ``FailingPairs`` adds the case in which only the requests of one prefill engine cannot finish,
+    and ``RouterReadiness`` the router's own report.
     """
 
     invariant = "O2"
@@ -86,10 +88,21 @@ class HealthTruth(FailingPairs, TimedMonitor):
     def on_health_reported(self, event: trace.HealthReported) -> None:
         engine = engine_of(event.node)
         self._tally.count(engine)
+        if engine == "R":
+            self.router_reported(event)
+            return
         self._reports.setdefault(engine, {})[event.node] = event.healthy
         since, _ = self._broken.get(engine, (math.inf, None))
         if event.t > since + self.bounds.propagate_s and self._is_healthy(engine):
             self._report_false_health(event.t, engine)
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        super().on_admitted(event)
+        self.check_sides(event.t)
+
+    def on_given_up(self, event: trace.GivenUp) -> None:
+        FailingPairs.on_given_up(self, event)
+        RouterReadiness.on_given_up(self, event)
 
     def _is_healthy(self, engine: str) -> bool:
         """Return whether the engine reports healthy.

@@ -1,27 +1,24 @@
 """A file that an earlier release cannot read has a higher format number."""
 
-from dataclasses import replace
-
 import pytest
 
 from kvpoll.sim import Run
-from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.sim.inputs.scenario import load_scenario
+from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 
 
-@pytest.mark.parametrize(
-    ("step", "number"),
-    [
-        ("a deadline of P0 passes: bootstrap of room 1/0", 3),
-        ("a deadline of P0 passes before all others: bootstrap of room 1/0", 4),
-        ("the cluster starts without B0", 4),
-    ],
-)
-def test_a_scenario_is_written_in_the_lowest_format_that_has_its_steps(step, number):
-    scenario = replace(load_scenario(find("happy"), load()), order=(step,))
-    assert document_of(Run(load(), scenario, load().profile("reference")))["format"] == number
+@pytest.mark.parametrize("number", [3, 4, 5])
+def test_a_run_is_written_in_format_5_with_the_cluster_that_its_own_format_means(number):
+    old = read({"format": number, "title": "t", "workload": {"kind": "synthetic"}}, load())
+    document = document_of(Run(load(), old, load().profile("reference"), arrivals=[]))
+    assert document["format"] == 5
+    topology = read(document, load()).topology
+    assert topology == old.topology
+    assert topology.answers_take_pages == (number == 5)
+    assert topology.router.is_blind == (number < 5)
 
 
 def test_a_scenario_of_format_4_opens(tmp_path):

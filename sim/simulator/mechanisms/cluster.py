@@ -58,7 +58,7 @@ class DetailedCluster(Cluster):
     def make_router(self) -> RetryingRouter:
         fleet = Fleet(self)
         fleet.prefill_first |= self.pulls
-        return RetryingRouter(self.stage, fleet)
+        return RetryingRouter(self.stage, fleet, self.make_health())
 
 
 class _Prefill(PrefillEngine):

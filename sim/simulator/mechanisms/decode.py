@@ -71,6 +71,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
                 "publish_now": lambda job, pages: publish(job, tuple(pages)),
                 "clear_row": super().clear_row,
                 "check_row": lambda job, row: bool(row.room and row.first_token),
+                "retract": queued(super().retract, "Running"),
                 "free_slot": self._free_slot,
                 "cached": lambda job: len(self.prefixes.get(job.pair, ())),
                 "upstream": self._upstream,
@@ -235,13 +236,17 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     # -- the end of the request
 
+    def retract(self, job: Job) -> None:
+        self.hooks.retract(job)
+
     def _finish(self, job: Job) -> None:
         """Finish a request. An asynchronous step is still in flight, and writes its last page."""
-        if not self.stage.model.async_steps:
+        pages = self.kv.held.get(job.pair)
+        if not self.stage.model.async_steps or not pages:
             self._finish_now(job)
             return
         step_s = self.engine.shape.iteration_s
-        page = job.entry.pages[-1]
+        page = pages[-1]
         self.host.mark(self.node, "step_in_flight")
         if self._frees_during_step:
             self.in_flight.add(job.own)

@@ -8,6 +8,7 @@ from typing import Final
 from kvpoll.sim.hooks import RouterHooks
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Fleet, Router
+from kvpoll.sim.schedulers.router_health import EngineHealth
 from kvpoll.sim.simulator.mechanisms.repeats import Repeats
 from kvpoll.sim.simulator.mechanisms.stage import MechanismContext
 from kvpoll.spec.trace import GivenUp
@@ -27,8 +28,8 @@ class RetryingRouter(Router):
     repeats: the legs that the fault ``leg_repeat`` sends again.
     """
 
-    def __init__(self, stage: MechanismContext, fleet: Fleet) -> None:
-        super().__init__(stage.world, fleet)
+    def __init__(self, stage: MechanismContext, fleet: Fleet, health: EngineHealth | None) -> None:
+        super().__init__(stage.world, fleet, health)
         self.stage = stage
         self.lags: dict[str, Mapping[str, float]] = {}
         self.sent_t: dict[tuple[str, str | None], float] = {}
@@ -44,9 +45,21 @@ class RetryingRouter(Router):
                 "cancel": self._send_cancel,
                 "answered": super().leg_answered,
                 "connection_lost": self._start_over,
+                "health_checked": super().health_checked,
+                "is_available": super().is_available,
+                "is_ready": super().is_ready,
                 "abandon": self._abandon,
             },
         )
+
+    def health_checked(self, engine: str, has_passed: bool) -> None:
+        self.hooks.health_checked(engine, has_passed)
+
+    def is_available(self, engine: str) -> bool:
+        return bool(self.hooks.is_available(engine))
+
+    def is_ready(self) -> bool:
+        return bool(self.hooks.is_ready())
 
     def _send(self, side: str, request: Request, message: str, command: Command) -> None:
         if message == "Request":

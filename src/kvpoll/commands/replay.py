@@ -100,7 +100,7 @@ def _show_difference(
     # A changed header explains why the rest differs.
     old = json.loads(recorded)
     new = json.loads(repeated)
-    keys = sorted((old.keys() | new.keys()) - {"stall_s"})
+    keys = sorted((old.keys() | new.keys()) - {"stall_s", "router_s"})
     changes = [MEANINGS.get(key, f"{key} differs") for key in keys if old.get(key) != new.get(key)]
     screen.say(f"  since the recording: {'; '.join(changes)}")
 

@@ -123,9 +123,11 @@ def _checks_for(
     if "kvpoll_fuzz" in trace.header:
         named, bounds = _fuzzer_checks(trace)
         checked &= named
-    stall_s = trace.header.get("stall_s")
-    if isinstance(stall_s, int | float) and 0 < stall_s < 1e9:
-        bounds = bounds._replace(stall_s=stall_s)
+    for name in ("stall_s", "router_s"):
+        bound_s = trace.header.get(name)
+        if isinstance(bound_s, int | float) and 0 < bound_s < 1e9:
+            own_bound: dict[str, Any] = {name: bound_s}
+            bounds = bounds._replace(**own_bound)
     is_simulated = "scenario_digest" in trace.header and not trace.header.get("real")
     return checked, bounds._replace(is_real=not is_simulated)
 

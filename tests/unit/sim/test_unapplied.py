@@ -178,8 +178,8 @@ def test_both_faults_of_a_budget_end():
 
 
 @pytest.mark.parametrize(
-    "keys", [{"fault": [{"kind": "late_start"}]}, {"faults": {"late_start": 1}}]
+    "keys", [{"fault": [{"kind": "transfer_fail"}]}, {"faults": {"transfer_fail": 1}}]
 )
 def test_a_fault_of_the_fuzzer_leads_to_its_counterpart(keys):
-    with pytest.raises(BadInput, match="in a scenario, use 'bootstrap_late'"):
+    with pytest.raises(BadInput, match="in a scenario, use 'write_fail'"):
         sim.run(scenario(**keys))

@@ -86,6 +86,7 @@ class EngineRank:
         self.prefill_first = plan.lengths.prefill_first
         self.counts_attempts = plan.lengths.counts_attempts
         self.has_digest = True
+        self.answers_take_pages = False
         self.cache_groups = plan.groups
 
         self.endpoint = open_endpoint(config, self, shared.secret, shared.token)

@@ -610,10 +610,11 @@ class Fleet:
         self.knows_failovers = False
         self.draw = launcher.random("rooms").getrandbits
 
-    def share(self, tokens: int) -> float:
+    def share(self, request: Request) -> float:
         """Return ``share_of`` at the plan's compute speed, which memory always exceeds."""
         within_s = self.launcher.profile.number("admission_timeout_s")
         page_tokens = self.launcher.plan.lengths.page_tokens
+        tokens = request.input_tokens
         return share_of(
             tokens, page_tokens, self.prefill, self.decode, self.prefill.tokens_per_s, within_s
         )
