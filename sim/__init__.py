@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.sim.api import Options, explore, run, shrink
+    from kvpoll.sim.api import Options, explore, hunt, run, shrink
     from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
     from kvpoll.sim.outcomes.findings import (
         Counterexample,
@@ -34,16 +34,18 @@ if TYPE_CHECKING:
         ShrinkResult,
         Violation,
     )
+    from kvpoll.sim.outcomes.hunt_result import HuntResult
     from kvpoll.sim.simulator.run import Outcome, Run
 
 __all__ = [
-    "Counterexample", "ExploreResult", "Options", "Outcome", "Run", "RunResult", "Scenario",
-    "ShrinkResult", "Violation", "explore", "find", "load_scenario", "names_available", "run",
-    "shrink",
+    "Counterexample", "ExploreResult", "HuntResult", "Options", "Outcome", "Run", "RunResult",
+    "Scenario", "ShrinkResult", "Violation", "explore", "find", "hunt", "load_scenario",
+    "names_available", "run", "shrink",
 ]  # fmt: skip
 
 _HOMES = {
-    **dict.fromkeys(("Options", "explore", "run", "shrink"), "api"),
+    **dict.fromkeys(("Options", "explore", "hunt", "run", "shrink"), "api"),
+    "HuntResult": "outcomes.hunt_result",
     **dict.fromkeys(
         ("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"),
         "outcomes.findings",

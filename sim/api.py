@@ -1,5 +1,5 @@
-"""``run``, ``explore`` and ``shrink``: the public functions of ``kvpoll.sim``, on which the command
-line is built.
+"""``run``, ``hunt``, ``explore`` and ``shrink``: the public functions of ``kvpoll.sim``, on which
+the command line is built.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
 
-from kvpoll.sim.campaigns.plan import MAIN, Plan, Prepared, prepare, shown
+from kvpoll.sim.campaigns.hunt import BACKENDS, SHRINKING_S, default_seeds, until_first
+from kvpoll.sim.campaigns.plan import MAIN, SWARM, Plan, Prepared, prepare, shown
+from kvpoll.sim.campaigns.seed_store import CRASHED
 from kvpoll.sim.campaigns.shrink import Judge, Tell, size_of
 from kvpoll.sim.campaigns.shrink import shrink as minimize
 from kvpoll.sim.explorer.counterexample import order_of
@@ -33,7 +35,9 @@ from kvpoll.sim.outcomes.findings import (
     RunResult,
     ShrinkResult,
     Violation,
+    save_scenario,
 )
+from kvpoll.sim.outcomes.hunt_result import Found, HuntResult
 from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.outcomes.samples import is_example
 from kvpoll.sim.outcomes.search_checks import conclude_search
@@ -50,7 +54,7 @@ SMALL = "one-room-small"
 
 
 class Options(TypedDict, total=False):
-    """The keyword arguments that ``run``, ``explore`` and ``shrink`` share."""
+    """The keyword arguments that ``run``, ``hunt``, ``explore`` and ``shrink`` share."""
 
     profile: str
     """The protocol variant (``--profile``). Default: the scenario's, or ``reference``."""
@@ -117,8 +121,63 @@ def run(
     return result
 
 
-def _warn_of_doubts(result: RunResult | ExploreResult, of_hooks: Sequence[str] = ()) -> None:
-    """Warn the caller of ``run`` or ``explore`` if the result tests less than it seems to."""
+def hunt(
+    scenario: ScenarioLike = MAIN,
+    *,
+    seed: int = 0,
+    seeds: int | None = None,
+    jobs: int | None = None,
+    backend: str = "local",
+    folder: str | os.PathLike[str] = SAVED,
+    progress: Callable[[int, int], None] | None = None,
+    **options: Unpack[Options],
+) -> HuntResult:
+    """Search a scenario's topology for a violation, as `kvpoll run --swarm --first` does.
+
+    The first violation is shrunk, written as a scenario file, and traced to its cause.
+
+    * scenario, options: as for ``run``, except that the seeds draw all faults.
+    * seed, seeds: the first seed, and how many to try at most. The default is 256, or as many as
+      it takes to reach the scenario's whole load.
+    * jobs: the number of worker processes. By default there are none, or all of Ray's.
+    * backend: "local" or "ray".
+    * folder: receives the scenario file.
+    * progress: called with the number of seeds so far and in total.
+
+    Raises BadInput for input that cannot be run, TypeError for an unknown option or ``faults``,
+    and RuntimeError if a seed crashes the simulator.
+    """
+    if "faults" in options:
+        raise TypeError("hunt() takes no 'faults': its seeds draw them")
+    if backend not in BACKENDS:
+        raise BadInput(f"unknown backend {backend!r}{nearest(backend, BACKENDS)}")
+    for name, count in {"seeds": seeds, "jobs": jobs}.items():
+        if count is not None and count < 1:
+            raise BadInput(f"{name} must be 1 or more, got {count!r}")
+    prepared = _prepared(scenario, {**options, "faults": SWARM}, hunts=True)
+    prepared.require_requests([0])
+    wanted = range(seed, seed + (seeds or default_seeds(prepared)))
+    records = []
+    for record in until_first(prepared, wanted, jobs, backend, {}, lambda record: None):
+        records.append(record)
+        if progress is not None:
+            progress(len(records), len(wanted))
+    last = records[-1]
+    if last["verdict"] == CRASHED:
+        raise RuntimeError(f"`{last['repeat']}` has crashed the simulator: {last['text']}")
+    found = None
+    if last["violations"]:
+        save_scenario(prepared)  # The written file names the command that it comes from.
+        invariant = last["violations"][0]["invariant"]
+        shrunk = shrink(prepared, seed=last["seed"], invariant=invariant, budget_s=SHRINKING_S)
+        found = Found.saved(last["seed"], shrunk, folder)
+    result = HuntResult(prepared, wanted, records, found)
+    _warn_of_doubts(result)
+    return result
+
+
+def _warn_of_doubts(result: RunResult | HuntResult | ExploreResult, of_hooks: Sequence[str] = ()) -> None:
+    """Warn the caller of a public function if the result tests less than it seems to."""
     if not is_example():
         for text in [*result.conclusion.missing, *worth_a_warning(result.conclusion)]:
             warnings.warn(text, HookWarning if text in of_hooks else UncheckedWarning, stacklevel=3)
@@ -233,7 +292,7 @@ def _require_invariant(name: str, known: Mapping[str, Invariant]) -> None:
         raise BadInput(f"--invariant: unknown invariant {name!r}{nearest(name.upper(), known)}")
 
 
-def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
+def _prepared(scenario: ScenarioLike, options: Options, hunts: bool = False) -> Prepared:
     for name in sorted(options.keys() - Options.__annotations__.keys()):
         raise TypeError(
             f"unexpected keyword argument {name!r}{nearest(name, Options.__annotations__)}"
@@ -265,6 +324,7 @@ def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
         adapter=options.get("adapter"),
         hooks=files,
         trace_fields=(fields if isinstance(fields, str) else ",".join(fields)) or None,
+        hunts=hunts,
     )
     return prepare(plan, invariants, text, classes)
 

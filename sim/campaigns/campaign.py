@@ -16,8 +16,10 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.seed_store import CRASHED, Record
 from kvpoll.sim.hooks.loading import HookError
 from kvpoll.sim.outcomes.results import as_object
+from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.blame import blame_of
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Stream, Violated
 
 Finished = SimpleQueue[Future[Record] | None]
 """Receives each seed when it has ended, and None after Ctrl-C."""
@@ -68,7 +70,18 @@ def record_of(prepared: Prepared, seed: int) -> Record:
     # `kvpoll run` reports progress, and its pauses for that count as events. This run pauses too,
     # so that both give the same record.
     run = prepared.run(seed, progress=lambda done_s, total_s: None)
+    if prepared.plan.hunts:
+        run.listen = end_at_first_violation
     return as_object(run(), prepared.expectation)
+
+
+def end_at_first_violation(stream: Stream) -> None:
+    """As ``Run.listen``, end the run as soon as any invariant breaks."""
+
+    def end(violation: Violated) -> None:
+        raise Enough
+
+    stream.subscribe(Violated, end)
 
 
 def record_or_crash(prepared: Prepared, seed: int) -> Record:

@@ -6,6 +6,7 @@ reads and checks every file that it names; after that the input cannot cause an 
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import itertools
 import math
@@ -16,6 +17,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.sim.campaigns.hunt_trials import Trial, draw_trial
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.hooks import Hooks, loading
 from kvpoll.sim.inputs.faults import Fault, draw_faults
@@ -71,6 +73,7 @@ class Plan:
     * faults: one of ``FAULT_MODES``, or ``SWARM``.
     * checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
     * adapter: the engine adapter whose settings replace the scenario's.
+    * hunts: with ``SWARM``, each seed is a trial of a hunt, and draws its traffic too.
     """
 
     scenario: str = MAIN
@@ -85,6 +88,7 @@ class Plan:
     adapter: str | None = None
     hooks: Sequence[str] = ()
     trace_fields: str | None = None
+    hunts: bool = False
 
     @property
     def fault_mode(self) -> str:
@@ -131,7 +135,7 @@ class Plan:
         if self.minutes is not None:
             words += ["--minutes", f"{self.minutes:g}"]
         if self.fault_mode == SWARM:
-            words.append("--swarm")
+            words += ["--swarm", "--first"] if self.hunts else ["--swarm"]
         elif self.fault_mode != self._default_fault_mode:
             words += ["--faults", self.fault_mode]
         return shlex.join([*words, "--seed", str(seed), *more])
@@ -164,8 +168,27 @@ class Prepared:
                 "counterexample again and writes it as a scenario that runs",
             )
         line = self.plan.line(seed)
+        if self.plan.hunts:
+            trial = self.trial(seed)
+            timing = replace(self.scenario.timing, hostile_s=trial.hostile_s)
+            scenario = replace(self.scenario, timing=timing)
+            fields = {"arrivals": trial.arrivals, "faults": trial.faults, **more}
+            return Run(self.protocol, scenario, self.profile, seed, line, **fields)
         fields = {"arrivals": self.arrivals, "faults": self.faults(seed), **more}
         return Run(self.protocol, self.scenario, self.profile, seed, line, **fields)
+
+    def trial(self, seed: int) -> Trial:
+        """Return what one seed of a hunt draws."""
+        return draw_trial(seed, self.scenario, self.whole_load)
+
+    @functools.cached_property
+    def whole_load(self) -> list[Arrival]:
+        """The requests that a hunt draws from: those that seed 0 of a plain run has."""
+        if self.arrivals is not None:
+            return self.arrivals
+        scenario = self.scenario
+        rng = random.Random(f"{scenario.seed}/workload")
+        return scenario.workload(rng, scenario.timing.hostile_s)
 
     def require_requests(self, seeds: Iterable[int]) -> None:
         """Raise BadInput if the workload is too large, or none of these seeds plays any of it."""
@@ -193,6 +216,8 @@ class Prepared:
             return self.scenario.schedule(seed)
         if mode == "none":
             return ()
+        if self.plan.hunts:
+            return self.trial(seed).faults
         if mode == SWARM:
             return draw_swarm(seed, self.scenario).faults
         rng = random.Random(f"{seed}/draw")
@@ -234,7 +259,7 @@ class Prepared:
             # A scenario's own adapter is already part of its digest.
             "profile": self.name if self.plan.adapter else self.profile.name,
             "hostile_s": self.scenario.timing.hostile_s,
-            "faults": self.plan.fault_mode,
+            "faults": "hunt" if self.plan.hunts else self.plan.fault_mode,
             "workload": None if self.arrivals is None else _digest(repr(self.arrivals).encode()),
         }
         users_code = {"checks": self._digests_of_invariants(), "hooks": self._digests_of_hooks()}
@@ -346,6 +371,9 @@ def prepare(
 
     path = find(plan.scenario)
     scenario = parse_scenario(Source(path, text), protocol, unpacked_name(path).stem)
+    if plan.hunts and scenario.order:
+        problem = "an `order` fixes every step, so --first has nothing to draw; leave one out"
+        raise scenario.source.error(("order",), problem)
     if scenario.draws_faults and plan.fault_mode == "scenario" and plan.faults is None:
         plan = replace(plan, faults="all")
     if plan.minutes is not None:
@@ -385,6 +413,8 @@ def prepare_with_listed_hooks(plan: Plan) -> Prepared:
 def _check_options(plan: Plan) -> None:
     """Validate the options that the command line's parser checks, for a caller in Python."""
     _require_choice("faults", plan.faults, (*FAULT_MODES, SWARM))
+    if plan.hunts and plan.faults != SWARM:
+        raise BadInput("--first requires --swarm")
     _require_choice("time_unit", plan.time_unit, TIME_UNITS)
     if plan.minutes is not None and not 0 < plan.minutes < math.inf:
         raise BadInput(f"minutes must be a number above 0, got {plan.minutes!r}")

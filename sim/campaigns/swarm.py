@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -63,9 +64,12 @@ class Swarm:
         return f"kinds {len(self.picks)} of {self.of}: {', '.join(map(str, self.picks))}"
 
 
-def draw_swarm(seed: int | str, scenario: Scenario) -> Swarm:
-    """Draw the kinds, numbers, strengths and schedule of one seed. At least one kind is in."""
-    kinds = drawable(scenario.topology)
+def draw_swarm(seed: int | str, scenario: Scenario, kinds: Sequence[Kind] = ()) -> Swarm:
+    """Draw the kinds, numbers, strengths and schedule of one seed. At least one kind is in.
+
+    kinds: those to pick from, instead of all that are ``drawable``.
+    """
+    kinds = kinds or drawable(scenario.topology)
     rng = random.Random(f"{seed}/swarm")
     probability = rng.uniform(*SHARES)
     fallback = rng.choice(kinds)

@@ -142,6 +142,7 @@ class Kind:
     * parameters: name -> default, or ``REQUIRED``.
     * severs: it makes its target unreachable.
     * draw: the targets and ranges from which a seed draws it.
+    * hunt: the same for a kind that only ``--first`` draws.
     * tools: those of ``TOOLS`` that can inject it.
     * fuzz: its properties in the fuzzer, by ``FUZZ_KEYS``.
     * traits: its properties among those that the table's ``[trait]`` explains.
@@ -164,6 +165,7 @@ class Kind:
     needs: str = ""
     strike: str = ""
     uses: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    hunt: Mapping[str, Any] = field(default_factory=dict)
 
     def use(self, parameter: str, tool: str) -> str | None:
         """Return what a tool does with a parameter, or None if it cannot inject this kind."""
@@ -279,7 +281,7 @@ def kinds() -> dict[str, Kind]:
 
 @functools.lru_cache(maxsize=1)
 def engine_kinds() -> dict[str, Kind]:
-    """Return the kinds that only the simulator's optional mechanisms inject. None is ever drawn."""
+    """Return the kinds that only the simulator's optional mechanisms inject. Only a hunt draws any."""
     return {
         name: kind
         for name, kind in simulated_kinds().items()
@@ -331,6 +333,16 @@ def drawable(topology: Topology) -> list[Kind]:
     # A direct engine has no scheduler to pause, and a batch scheduler makes no call early.
     impossible_effect = "pause_activity" if topology.scheduler == "direct" else "call_early"
     return [kind for kind in kinds().values() if kind.effect != impossible_effect]
+
+
+def hunted(topology: Topology, has_mechanisms: bool) -> list[Kind]:
+    """Return the kinds that a hunt draws from, in a cluster that may allow optional mechanisms."""
+    further = [
+        replace(kind, draw=kind.hunt)
+        for kind in table().values()
+        if kind.hunt and (has_mechanisms or kind.name not in engine_kinds())
+    ]
+    return drawable(topology) + further
 
 
 def draw_fault(

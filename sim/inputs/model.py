@@ -58,6 +58,11 @@ class Model:
 
     def check(self, topology: Topology, profile: Profile) -> str | None:
         """Return why this model and profile cannot be simulated on the topology, or None."""
+        problem = self.problem_with(topology)
+        return problem or (self._check_pull(topology) if profile["transfer"] == "pull" else None)
+
+    def problem_with(self, topology: Topology) -> str | None:
+        """Return why the optional mechanisms cannot run on the topology, or None."""
         if topology.scheduler != "batch":
             return 'needs scheduler = "batch"'
         if topology.groups:
@@ -67,7 +72,7 @@ class Model:
             for name in self.in_use:
                 if name in switches and not has_single_rank_replicas(shape):
                     return f"{name} needs pp = tp = cp = 1 on {side}"
-        return self._check_pull(topology) if profile["transfer"] == "pull" else None
+        return None
 
     def _check_pull(self, topology: Topology) -> str | None:
         for name in self.in_use:

@@ -6,7 +6,7 @@ import functools
 import os
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -177,7 +177,7 @@ class RunResult:
     @property
     def repeat(self) -> str:
         """The command that repeats the run. This saves a scenario that was a dictionary."""
-        _save_scenario(self.prepared)
+        save_scenario(self.prepared)
         return self.outcome.line
 
     def as_json(self) -> dict[str, Any]:
@@ -262,7 +262,7 @@ class ExploreResult:
     @property
     def repeat(self) -> str:
         """The command that repeats the search. This saves a scenario that was a dictionary."""
-        _save_scenario(self.prepared)
+        save_scenario(self.prepared)
         return self._line
 
     def save(self, invariant: str, folder: str | os.PathLike[str] = SAVED) -> Path | None:
@@ -359,6 +359,24 @@ class ShrinkResult:
             shown(Path(path)), self.judge.profile.name, checks=original.checks, hooks=original.hooks
         )
 
+    def as_json(self, path: Path, reference_holds: bool) -> dict[str, Any]:
+        """Return what `kvpoll shrink --json` prints once ``save(path)`` has returned."""
+        violated = self.judge.violation
+        return {
+            "invariant": violated.invariant,
+            "t": violated.t,
+            "node": violated.node,
+            "text": violated.text,
+            "before": asdict(self.before),
+            "after": asdict(self.after),
+            "ended": self.shrunk.ended,
+            "runs": self.shrunk.tried,
+            "crashed": self.shrunk.crashed,
+            "reference_holds": reference_holds,
+            "scenario": str(path),
+            "repeat": self.command(path),
+        }
+
     def save(self, path: str | os.PathLike[str]) -> bool:
         """Write the minimized scenario as a file. Returns whether it holds under ``reference``."""
         remarks = [
@@ -380,7 +398,7 @@ def _verdict(result: RunResult | ExploreResult) -> str:
     return "holds" if conclusion else f"no verdict ({'. '.join(conclusion.missing)})"
 
 
-def _save_scenario(prepared: Prepared) -> None:
+def save_scenario(prepared: Prepared) -> None:
     """Write the file of a scenario that was given as a dictionary, which a command needs."""
     path = Path(prepared.scenario.source.name)
     if path.parent == SAVED and not path.exists():

@@ -362,6 +362,14 @@ def usual_trace(name):
     return trace_of(name or EVERY_STEP)
 
 
+REACHED_IN = {
+    "give_way": "sglang-31473",
+    "retract": "sglang-31905",
+    "health_checked": "sglang-33740",
+    "is_ready": "sglang-33740",
+}
+"""The bundled scenario for each step that EVERY_STEP does not reach."""
+
 DECODE_PREEMPTS = (hooks.DecodeHooks, "preempt")
 
 
@@ -371,11 +379,11 @@ STEPS = [(part, name) for part in PARTS for name in steps_of(part)]
 # A skipped step can keep every request from reaching a fault. With the usual steps, all fire.
 @pytest.mark.parametrize(("part", "name"), quick(STEPS, *STEPS[::4]))
 def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
-    bundled = "sglang-31473" if name == "give_way" else None
+    bundled = REACHED_IN.get(name)
     scenario = bundled or EVERY_STEP
     kept = trace_of(scenario, changed(part, name, "keep"))
     assert kept == usual_trace(bundled)
-    returns = name in ("poll", "allocate", "load_prefix", "check_row")
+    returns = name in ("poll", "allocate", "load_prefix", "check_row", "is_available", "is_ready")
     leaves_no_trace = (
         name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row")
         or (part, name) == DECODE_PREEMPTS

@@ -14,14 +14,14 @@ from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput, nearest
 
 NEEDS: Final = {
-    "speed": ("real", "requires --real"),
-    "transport": ("real", "requires --real"),
-    "connector": ("engine", "requires --engine"),
-    "jobs": ("seeds", "requires --seeds N"),
-    "backend": ("seeds", "requires --seeds N"),
-    "store": ("seeds", "requires --seeds N"),
+    "speed": (("real",), "requires --real"),
+    "transport": (("real",), "requires --real"),
+    "connector": (("engine",), "requires --engine"),
+    "jobs": (("seeds", "hunts"), "requires --seeds N"),
+    "backend": (("seeds", "hunts"), "requires --seeds N"),
+    "store": (("seeds", "hunts"), "requires --seeds N"),
 }
-"""Option -> the option without which it is invalid, and the end of the error message."""
+"""Option -> the options of which it needs one, and the end of the error message."""
 
 
 class Paragraphs(argparse.HelpFormatter):
@@ -221,7 +221,8 @@ def add_engine(parser: argparse.ArgumentParser) -> None:
 def check_dependent_options(arguments: argparse.Namespace) -> None:
     """Raise BadInput if an option is given without the one that it needs."""
     for option, (needed, problem) in NEEDS.items():
-        if getattr(arguments, option, None) is not None and not getattr(arguments, needed):
+        is_given = getattr(arguments, option, None) is not None
+        if is_given and not any(getattr(arguments, name, None) for name in needed):
             raise BadInput(f"--{option} {problem}")
 
 

@@ -82,7 +82,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def _add_seeds_options(parser: argparse.ArgumentParser) -> None:
     many = parser.add_argument_group("many seeds")
     many.add_argument(
-        "--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed"
+        "--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed (with --first: at most N, default 256 or more)",
     )
     many.add_argument(
         "--jobs",
@@ -159,16 +159,30 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         const=SWARM,
         help="let the seed choose the kinds, number and strength of faults",
     )
+    parser.add_argument(
+        "--first",
+        dest="hunts",
+        action="store_true",
+        help=(
+            "with --swarm: hunt for a violation, from thin traffic up to the scenario's whole "
+            "load; stop at the first, shrink it, name its cause and write it as a scenario"
+        ),
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run one seed (simulated, on real processes or on an engine), or many seeds."""
     plan = plan_of(arguments)
     check_dependent_options(arguments)
-    if arguments.seeds is not None:
+    if plan.hunts or arguments.seeds is not None:
         if arguments.record is not None or arguments.real or arguments.engine:
-            raise BadInput("--seeds cannot be combined with --record, --real or --engine")
-        return seeds.act(plan, arguments, screen)
+            option = "--first" if plan.hunts else "--seeds"
+            raise BadInput(f"{option} cannot be combined with --record, --real or --engine")
+        if not plan.hunts:
+            return seeds.act(plan, arguments, screen)
+        from kvpoll.commands import hunt
+
+        return hunt.act(plan, arguments, screen)
     if plan.checks and (arguments.real or arguments.engine):
         raise BadInput("--check works in the simulator only; leave out --real and --engine")
     with screen.status("reading the input"):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import math
 from pathlib import Path
 from typing import Final
@@ -58,15 +57,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     prepared = prepare(plan_of(given))
     screen.warn(*doubts(prepared))
     _check_output(arguments.out)
-    result = _shrink(prepared, given.seed, arguments, screen)
+    result = shrink_with_status(prepared, given.seed, arguments.invariant, arguments.budget, screen)
     invariant = result.judge.violation.invariant
     default_name = f"shrunk-{prepared.scenario.name}-seed{given.seed}-{invariant}.toml"
     path = Path(arguments.out or default_name)
     reference_holds = _save(result, path)
     if arguments.json:
-        screen.json(_as_json(result, path, reference_holds))
+        screen.json(result.as_json(path, reference_holds))
     else:
-        _show(prepared, result, screen, verbose=arguments.verbose)
+        show(prepared, result, screen, verbose=arguments.verbose)
         if result.judge.profile.name != REFERENCE:
             _show_reference(reference_holds, screen)
         screen.say(f"written to {path} after {plural(result.shrunk.tried, 'run')}")
@@ -86,25 +85,8 @@ def _check_output(out: str | None) -> None:
         path.unlink()
 
 
-def _as_json(result: sim.ShrinkResult, path: Path, reference_holds: bool) -> dict[str, object]:
-    violated = result.judge.violation
-    return {
-        "invariant": violated.invariant,
-        "t": violated.t,
-        "node": violated.node,
-        "text": violated.text,
-        "before": dataclasses.asdict(result.before),
-        "after": dataclasses.asdict(result.after),
-        "ended": result.shrunk.ended,
-        "runs": result.shrunk.tried,
-        "crashed": result.shrunk.crashed,
-        "reference_holds": reference_holds,
-        "scenario": str(path),
-        "repeat": result.command(path),
-    }
-
-
-def _show(prepared: Prepared, result: sim.ShrinkResult, screen: Screen, *, verbose: bool) -> None:
+def show(prepared: Prepared, result: sim.ShrinkResult, screen: Screen, *, verbose: bool) -> None:
+    """Print the violation of a shrunk run, and its size."""
     shrunk = result.shrunk
     violated = result.judge.violation
     if shrunk.ended in STOPPED:
@@ -174,9 +156,10 @@ def _is_trace(path: Path) -> bool:
         return False
 
 
-def _shrink(
-    prepared: Prepared, seed: int, arguments: argparse.Namespace, screen: Screen
+def shrink_with_status(
+    prepared: Prepared, seed: int, wanted: str | None, budget_s: float, screen: Screen
 ) -> sim.ShrinkResult:
+    """Shrink the run of one seed, and show the progress."""
     with screen.status("looking for the violation") as show_status:
 
         def progress(what: str, tried: int, best: Document) -> None:
@@ -187,8 +170,6 @@ def _shrink(
                 f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far"
             )
 
-        wanted = arguments.invariant
-        budget_s = arguments.budget
         return sim.shrink(
             prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress
         )

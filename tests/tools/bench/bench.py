@@ -15,6 +15,7 @@ from tools.bench import results
 from tools.bench.checking.campaigns import campaigns
 from tools.bench.checking.exploring import exploring
 from tools.bench.checking.fuzzing import fuzzing
+from tools.bench.checking.hunting import hunting
 from tools.bench.checking.simulation import simulation
 from tools.bench.checking.steps import steps
 from tools.bench.end_to_end.first_token import first_token, tokenize_once
@@ -43,6 +44,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "simulation": simulation,
     "exploring": exploring,
     "campaigns": campaigns,
+    "hunting": hunting,
     "transfers": transfers,
     "long-prompts": long_prompts,
     "host-cost": host_cost,
@@ -61,7 +63,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
 }
 """The parts by name, in the order in which they run and the manual shows them."""
 
-MEASURED_ONCE: Final = {"long-prompts", "watcher"}
+MEASURED_ONCE: Final = {"hunting", "long-prompts", "watcher"}
 """Parts that take too long for several rounds."""
 
 

@@ -207,6 +207,8 @@ def test_an_ambiguous_unit_needs_the_flag(text):
     [
         (lines(rows())[:-9], "w:3: not a whole JSON object; is the line truncated?"),
         (json.dumps(rows(), indent=1)[:-2], "not a whole JSON object"),
+        (json.dumps([[40, 200], [300, 100]], indent=4), "w:2: a request must be a JSON object"),
+        (json.dumps([[40, 200], [300, 100]]), "w:1: a request must be a JSON object"),
         (lines(rows()) + "[" * 100_000, "w:4: not a whole JSON object"),
         (gzip.compress(BURST.encode(), mtime=0)[:-12], "the gzip data is damaged or truncated"),
         (BURST + "4,B,77", "w:6: the row has no output length"),

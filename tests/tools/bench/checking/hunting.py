@@ -1,0 +1,176 @@
+"""The part ``hunting``: CPU seconds until a search finds a catalogue race on a large fleet.
+
+The fleet has four prefills of eight ranks and two decodes of DP 16, and 50 requests a second. Each
+race brings its defects, its ``[model]`` and the switches of its ``[topology]``, but no fault,
+request, pool size or speed. If its prefill has stages or replicas, so have the fleet's eight ranks.
+
+``kvpoll run --swarm --first`` is compared with the plain swarm, whose runs end at their first
+violation too. A race is found if a run breaks that holds without the defects. Start-up, that check
+and shrinking are not timed. The hunt was tuned on ``TUNING`` and on seeds below ``FIRST_SEED``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from statistics import median
+from typing import Final, NamedTuple
+
+from tools.bench.rounds import Rounds
+from tools.bench.rows import Row
+
+from kvpoll.sim.campaigns.campaign import end_at_first_violation
+from kvpoll.sim.campaigns.causes import find_causes
+from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
+from kvpoll.sim.campaigns.races import choose, race_names
+from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.spec.protocol import REFERENCE, base_of, labelled, load
+from kvpoll.spec.source import BadInput
+
+LIMIT_S: Final = 20.0
+"""A search that has used this much CPU time starts no further run, and has missed its race."""
+
+FIRST_SEED: Final = 4096 * 100
+"""A multiple of every level's period, so that the hunt begins as it does at seed 0."""
+
+TUNING: Final = frozenset(
+    """
+    bootstrap-double-put dynamo-14368 dynamo-9587 memory-late nixl-2107 sglang-17259
+    sglang-20686 sglang-22901 sglang-24159 sglang-24527 sglang-25063 sglang-26912 sglang-27374
+    sglang-29725 sglang-30233 sglang-30937 sglang-31473 sglang-33507 sglang-34570 sglang-36029
+    sglang-36928 sglang-39428 sglang-40730 slow-server trtllm-12542 trtllm-15363
+    unheard-request vllm-21570-paused vllm-41269 vllm-43226 vllm-45357 vllm-48633 vllm-50297
+    vllm-52234 vllm-ascend-17044
+    """.split()  # noqa: SIM905
+)
+"""Every second race, by name, of those that the catalogue had then."""
+
+WORKLOAD: Final = {"kind": "poisson", "rate_per_s": 50, "input_tokens": 4000, "output_tokens": 200}
+PREFILL_RANKS: Final = 8
+
+
+class Case(NamedTuple):
+    """One race on the fleet.
+
+    * shows: the invariants that the race is about.
+    * is_plain: its prefill has only tensor parallelism.
+    """
+
+    name: str
+    prepared: Prepared
+    shows: frozenset[str]
+    is_plain: bool
+
+
+class Find(NamedTuple):
+    """How a search has ended.
+
+    * cpu_s: inf if it has missed the race.
+    * has_symptom: its failing run, played to the end, breaks an invariant that the race is about.
+    """
+
+    cpu_s: float
+    has_symptom: bool = False
+
+
+def hunting(rounds: Rounds) -> Iterator[Row]:
+    """Yield, for each group of races, how many each search finds and how fast."""
+    cases = list(filter(None, map(on_the_fleet, race_names(load()))))
+    for is_tuning, is_plain in itertools.product((False, True), (True, False)):
+        group = [
+            case
+            for case in cases
+            if (case.name in TUNING) == is_tuning and case.is_plain == is_plain
+        ]
+        races = f"{'tuning' if is_tuning else 'held-out'} races, {'TP8' if is_plain else 'PP or DP'}"
+        for is_hunt in (True, False):
+            finds = {}
+            for case in group:
+                rounds.announce(case.name, 0)
+                finds[case.name] = search(case, is_hunt, FIRST_SEED)
+            has_target = is_hunt and is_plain and not is_tuning
+            yield from _rows(f"{races}, {'--first' if is_hunt else 'plain swarm'}", finds, has_target)
+
+
+def _rows(title: str, finds: dict[str, Find], has_target: bool) -> Iterator[Row]:
+    missed = sorted(name for name, find in finds.items() if find.cpu_s == math.inf)
+    found = len(finds) - len(missed)
+    with_symptom = sum(find.has_symptom for find in finds.values())
+    note = f"{found} of {len(finds)}, {with_symptom} of them with the race's own symptom"
+    if missed:
+        note += f"; missed: {', '.join(missed)}"
+    least = 90 if has_target else None
+    yield Row(f"{title}: found", 100 * found / len(finds), "%", least=least, note=note)
+    # A miss counts as slower than every find.
+    median_s = median(find.cpu_s for find in finds.values())
+    yield Row(
+        f"{title}: median",
+        median_s if median_s < math.inf else None,
+        " CPU s",
+        most=1 if has_target else None,
+        note="" if median_s < math.inf else "half or more were missed",
+    )
+
+
+def on_the_fleet(name: str) -> Case | None:
+    """Return a race on the fleet, or None if the simulator refuses its mechanisms there."""
+    race = next(each for each in choose([name], None) if each.expectation.shows)
+    data = race.scenario.source.data
+    sizes = race.scenario.topology.prefill.sizes
+    tp = max(1, PREFILL_RANKS // (sizes.dp * sizes.pp))
+    switches = {
+        key: value for key, value in data.get("topology", {}).items() if isinstance(value, bool | str)
+    }
+    document = {
+        "format": data["format"],
+        "title": f"{name} on a fleet",
+        "topology": {
+            **switches,
+            "prefill": {"count": 4, "dp": sizes.dp, "pp": sizes.pp, "tp": tp},
+            "decode": {"count": 2, "dp": 16},
+        },
+        "model": data.get("model", {}),
+        "workload": WORKLOAD,
+        "defect": data.get("defect", {}),
+    }
+    plan = Plan(f"{name}-fleet.toml", _defects_of(race), faults=SWARM, hunts=True)
+    try:
+        prepared = prepare(plan, text=write(document))
+        prepared.scenario.check_topology(prepared.profile, ())
+    except BadInput:
+        return None
+    return Case(name, prepared, frozenset(race.expectation.shows), tp == PREFILL_RANKS)
+
+
+def _defects_of(race: Prepared) -> str:
+    """Return the reference plus a race's defects. Of a whole release, only its causes count."""
+    if base_of(race.profile.name) == REFERENCE or race.pulls:
+        return race.profile.name
+    causes = find_causes(race, race.run(0)(), race.expectation.shows)
+    parts = [defect.name for cause in causes for defect in cause.defects]
+    parts += [setting for cause in causes for setting in cause.settings]
+    return labelled(REFERENCE, list(dict.fromkeys(parts)))
+
+
+def search(case: Case, is_hunt: bool, first_seed: int, limit_s: float = LIMIT_S) -> Find:
+    """Run seeds until one breaks. Raises RuntimeError if the reference breaks in it too."""
+    prepared = replace(case.prepared, plan=replace(case.prepared.plan, hunts=is_hunt))
+    began_s = time.process_time()
+    for seed in itertools.count(first_seed):
+        outcome = prepared.run(seed, listen=end_at_first_violation)()
+        cpu_s = time.process_time() - began_s
+        if outcome.violations:
+            break
+        if cpu_s > limit_s:
+            return Find(math.inf)
+    _require_sound_reference(prepared, seed, list(outcome.violations))
+    return Find(cpu_s, not case.shows.isdisjoint(prepared.run(seed)().violations))
+
+
+def _require_sound_reference(prepared: Prepared, seed: int, broken: Sequence[str]) -> None:
+    reference = replace(prepared, profile=prepared.protocol.profile(REFERENCE))
+    if shared := reference.run(seed)().violations.keys() & set(broken):
+        raise RuntimeError(f"the reference breaks {shared} too: {prepared.plan.line(seed)}")
