@@ -176,7 +176,9 @@ def hunt(
     return result
 
 
-def _warn_of_doubts(result: RunResult | HuntResult | ExploreResult, of_hooks: Sequence[str] = ()) -> None:
+def _warn_of_doubts(
+    result: RunResult | HuntResult | ExploreResult, of_hooks: Sequence[str] = ()
+) -> None:
     """Warn the caller of a public function if the result tests less than it seems to."""
     if not is_example():
         for text in [*result.conclusion.missing, *worth_a_warning(result.conclusion)]:

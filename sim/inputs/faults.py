@@ -281,7 +281,7 @@ def kinds() -> dict[str, Kind]:
 
 @functools.lru_cache(maxsize=1)
 def engine_kinds() -> dict[str, Kind]:
-    """Return the kinds that only the simulator's optional mechanisms inject. Only a hunt draws any."""
+    """Return the kinds that only the simulator's optional mechanisms inject."""
     return {
         name: kind
         for name, kind in simulated_kinds().items()

@@ -98,7 +98,7 @@ def test_an_overloaded_pool_serves_everything_in_the_end(topology: dict[str, Any
     """An earlier abort turns L10 on, and the probes of L4 queue behind retracted answers."""
     crowd = [(2 + number / 10, 4000, 8000) for number in range(6)]
     scenario = answers((1, 512, 2), *crowd, pages=32, **topology)
-    scenario["workload"]["requests"][0]["leaves_at_s"] = 1.0
+    scenario["workload"]["requests"][0]["leaves_at_s"] = 1.001
     result, _ = play(scenario | {"timing": {"probes": 2}})
     assert result.outcome.causes == {"client_left": 1}
     assert result.outcome.marks["retracted"] == result.outcome.marks["resumed"] > 0

@@ -329,6 +329,24 @@ EVERY_STEP = requests(4000, 4000, 9000, 4000, 4000, 4000, 4000) | {
 }
 
 
+LATE_AND_FULL = {
+    "format": 5,
+    "topology": {"decode": {"kv_pages": 4}},
+    "model": {"async_steps": True},
+    "workload": {
+        "kind": "requests",
+        "requests": [{"at_s": 6 + n, "input_tokens": 1000, "output_tokens": 300} for n in (0, 0.1)],
+    },
+    "fault": [{"kind": "late_start", "target": "P0", "for_s": 2}],
+}
+
+REACHED_IN = {
+    "give_way": "sglang-31473",
+    **dict.fromkeys(("retract", "health_checked", "is_ready"), LATE_AND_FULL),
+}
+"""The scenario for each step that EVERY_STEP does not reach."""
+
+
 def changed(part, name, how):
     """Make hooks that keep, skip, repeat or delay one step."""
 
@@ -357,18 +375,10 @@ def trace_of(scenario, *classes):
 
 
 @functools.cache
-def usual_trace(name):
-    """The events of a bundled scenario without hooks, or by default of EVERY_STEP."""
-    return trace_of(name or EVERY_STEP)
+def usual_trace(step):
+    """The events without hooks of a step's scenario in REACHED_IN, or else of EVERY_STEP."""
+    return trace_of(REACHED_IN.get(step, EVERY_STEP))
 
-
-REACHED_IN = {
-    "give_way": "sglang-31473",
-    "retract": "sglang-31905",
-    "health_checked": "sglang-33740",
-    "is_ready": "sglang-33740",
-}
-"""The bundled scenario for each step that EVERY_STEP does not reach."""
 
 DECODE_PREEMPTS = (hooks.DecodeHooks, "preempt")
 
@@ -379,10 +389,9 @@ STEPS = [(part, name) for part in PARTS for name in steps_of(part)]
 # A skipped step can keep every request from reaching a fault. With the usual steps, all fire.
 @pytest.mark.parametrize(("part", "name"), quick(STEPS, *STEPS[::4]))
 def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
-    bundled = REACHED_IN.get(name)
-    scenario = bundled or EVERY_STEP
+    scenario = REACHED_IN.get(name, EVERY_STEP)
     kept = trace_of(scenario, changed(part, name, "keep"))
-    assert kept == usual_trace(bundled)
+    assert kept == usual_trace(name if name in REACHED_IN else None)
     returns = name in ("poll", "allocate", "load_prefix", "check_row", "is_available", "is_ready")
     leaves_no_trace = (
         name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row")

@@ -19,7 +19,9 @@ QUICK_CHECKS = {"check_interval_s": 1, "check_timeout_s": 0.5, **NO_BREAKER}
 
 def fleet(fault: dict[str, Any], prefills: int = 2, **router: float) -> dict[str, Any]:
     """Four requests a second for 30 s, with one fault."""
-    requests = [{"at_s": (n + 0.5) / 4, "input_tokens": 512, "output_tokens": 2} for n in range(120)]
+    requests = [
+        {"at_s": (n + 0.5) / 4, "input_tokens": 512, "output_tokens": 2} for n in range(120)
+    ]
     return {
         "format": 5,
         "topology": {"prefill": {"count": prefills}, "router": router},
@@ -82,15 +84,18 @@ def test_clients_that_leave_or_abort_open_no_circuit() -> None:
         assert "circuit_opened" not in result.outcome.marks
 
 
-@pytest.mark.parametrize(("kind", "noticed_s"), [("rank_crash", 8.0), ("pause", 8.5)])
+# A check of a paused engine times out. After its pause, prefill needs a second to register again.
+@pytest.mark.parametrize(
+    ("kind", "noticed_s", "back_s"), [("rank_crash", 8.0, 21.0), ("pause", 8.5, 22.0)]
+)
 def test_three_failed_checks_take_an_engine_out_and_two_passed_ones_bring_it_back(
-    kind: str, noticed_s: float
+    kind: str, noticed_s: float, back_s: float
 ) -> None:
     result, events = play(fleet(killed(kind, for_s=14.7), **QUICK_CHECKS))
     assert result.holds
     times_s = sent_to("P0", events)
     assert noticed_s - 0.5 < max(t for t in times_s if t < 19) < noticed_s
-    assert 21 < min(t for t in times_s if t > 19) < 21.5
+    assert back_s < min(t for t in times_s if t > 19) < back_s + 0.5
 
 
 @pytest.mark.parametrize("target", ["P0", "D0"])

@@ -82,7 +82,13 @@ def add(parser: argparse.ArgumentParser) -> None:
 def _add_seeds_options(parser: argparse.ArgumentParser) -> None:
     many = parser.add_argument_group("many seeds")
     many.add_argument(
-        "--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed (with --first: at most N, default 256 or more)",
+        "--seeds",
+        metavar="N",
+        type=counted,
+        help=(
+            "run N seeds in parallel, starting at --seed "
+            "(with --first: at most N, and by default 256 or more)"
+        ),
     )
     many.add_argument(
         "--jobs",

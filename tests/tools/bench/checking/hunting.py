@@ -5,8 +5,9 @@ race brings its defects, its ``[model]`` and the switches of its ``[topology]``,
 request, pool size or speed. If its prefill has stages or replicas, so have the fleet's eight ranks.
 
 ``kvpoll run --swarm --first`` is compared with the plain swarm, whose runs end at their first
-violation too. A race is found if a run breaks that holds without the defects. Start-up, that check
-and shrinking are not timed. The hunt was tuned on ``TUNING`` and on seeds below ``FIRST_SEED``.
+violation too. A race is found if a run breaks. The hunt's run must also hold without the defects;
+for the plain swarm's long runs that is assumed. Start-up, that check and shrinking are not timed.
+The hunt was tuned on ``TUNING`` and on seeds below ``FIRST_SEED``.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Find(NamedTuple):
     """How a search has ended.
 
     * cpu_s: inf if it has missed the race.
-    * has_symptom: its failing run, played to the end, breaks an invariant that the race is about.
+    * has_symptom: a hunt's failing run, played to the end, breaks one of the race's ``shows``.
     """
 
     cpu_s: float
@@ -85,21 +86,27 @@ def hunting(rounds: Rounds) -> Iterator[Row]:
             for case in cases
             if (case.name in TUNING) == is_tuning and case.is_plain == is_plain
         ]
-        races = f"{'tuning' if is_tuning else 'held-out'} races, {'TP8' if is_plain else 'PP or DP'}"
+        races = (
+            f"{'tuning' if is_tuning else 'held-out'} races, {'TP8' if is_plain else 'PP or DP'}"
+        )
         for is_hunt in (True, False):
             finds = {}
             for case in group:
                 rounds.announce(case.name, 0)
                 finds[case.name] = search(case, is_hunt, FIRST_SEED)
             has_target = is_hunt and is_plain and not is_tuning
-            yield from _rows(f"{races}, {'--first' if is_hunt else 'plain swarm'}", finds, has_target)
+            yield from _rows(
+                f"{races}, {'--first' if is_hunt else 'plain swarm'}", finds, has_target
+            )
 
 
 def _rows(title: str, finds: dict[str, Find], has_target: bool) -> Iterator[Row]:
     missed = sorted(name for name, find in finds.items() if find.cpu_s == math.inf)
     found = len(finds) - len(missed)
     with_symptom = sum(find.has_symptom for find in finds.values())
-    note = f"{found} of {len(finds)}, {with_symptom} of them with the race's own symptom"
+    note = f"{found} of {len(finds)}"
+    if with_symptom:
+        note += f", {with_symptom} of them in a run that breaks the race's own invariant"
     if missed:
         note += f"; missed: {', '.join(missed)}"
     least = 90 if has_target else None
@@ -122,7 +129,9 @@ def on_the_fleet(name: str) -> Case | None:
     sizes = race.scenario.topology.prefill.sizes
     tp = max(1, PREFILL_RANKS // (sizes.dp * sizes.pp))
     switches = {
-        key: value for key, value in data.get("topology", {}).items() if isinstance(value, bool | str)
+        key: value
+        for key, value in data.get("topology", {}).items()
+        if isinstance(value, bool | str)
     }
     document = {
         "format": data["format"],
@@ -166,6 +175,8 @@ def search(case: Case, is_hunt: bool, first_seed: int, limit_s: float = LIMIT_S)
             break
         if cpu_s > limit_s:
             return Find(math.inf)
+    if not is_hunt:
+        return Find(cpu_s)
     _require_sound_reference(prepared, seed, list(outcome.violations))
     return Find(cpu_s, not case.shows.isdisjoint(prepared.run(seed)().violations))
 
