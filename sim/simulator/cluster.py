@@ -45,8 +45,9 @@ class Cluster:
         self.decode = [self.make_decode(number) for number in range(self.topology.decode.count)]
         self._engines = {engine.name: engine for engine in self.engines()}
         self.router = self.make_router()
-        health = self.router.health
-        self._checker = health and HealthChecker(world, self.router, health, self._engines)
+        self._checker = None
+        if self.router.health is not None:
+            self._checker = HealthChecker(world, self.router, self.router.health, self._engines)
         self.leg_answered = self.router.leg_answered
         self._engine_of = {rank: self._engines[engine_of(rank)] for rank in self.topology.ranks}
         world.cluster = self
@@ -78,8 +79,8 @@ class Cluster:
 
     def start(self, late: Collection[str] = ()) -> None:
         """Start the router, and every engine and bootstrap server that is not ``late``."""
-        for server, engine in zip(self.servers, self.prefill, strict=True):
-            if server.name not in late and engine.name not in late:
+        for server, host in zip(self.servers, self.prefill, strict=True):
+            if server.name not in late and host.name not in late:
                 server.start()
         for engine in self.engines():
             if engine.name in late:

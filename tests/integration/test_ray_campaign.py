@@ -93,3 +93,16 @@ def test_without_ray_the_error_names_the_extra(monkeypatch, capsys):
     monkeypatch.setattr("kvpoll.sim.campaigns.ray_campaign.find_spec", lambda name: None)
     assert main(["run", "happy", "--seeds", "1", "--backend", "ray"]) == 2
     assert "kvpoll[ray]" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_hunt_on_ray_finds_the_seed_that_a_local_one_finds(tmp_path, monkeypatch, capsys):
+    words = ["run", "fleet", "--swarm", "--first", "--defect", "pages-reused-at-once", "--json"]
+    program = f"from kvpoll.cli import main; assert main({[*words, '--backend', 'ray']}) == 1"
+    on_ray = json.loads(python_alone("-c", program, cwd=tmp_path))
+    monkeypatch.chdir(tmp_path)
+    assert main(words) == 1
+    local = json.loads(capsys.readouterr().out)
+    assert without_timings(on_ray["runs"]) == without_timings(local["runs"])
+    assert on_ray["found"]["seed"] == local["found"]["seed"]
