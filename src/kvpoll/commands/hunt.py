@@ -7,10 +7,10 @@ import os
 from contextlib import closing
 from pathlib import Path
 
-from kvpoll.commands import shrink
 from kvpoll.commands.options import folder_to_write
 from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, INTERRUPTED, Screen, plural
+from kvpoll.commands.shrinking import show_shrunk, shrink_with_status
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_causes, show_checked, show_view_command
 from kvpoll.sim.campaigns.hunt import SHRINKING_S, default_seeds, until_first
@@ -92,7 +92,7 @@ def _explain(
         screen.wrap(f"breaks in run {len(records):,}: {what}", 0, 2, "red")
         screen.say(f"  {record['repeat']}")
         screen.say()
-    shrunk = shrink.shrink_with_status(prepared, record["seed"], invariant, SHRINKING_S, screen)
+    shrunk = shrink_with_status(prepared, record["seed"], invariant, SHRINKING_S, screen)
     with screen.status("looking for the cause"):
         return Found.saved(record["seed"], shrunk, folder)
 
@@ -112,7 +112,7 @@ def _show_heading(prepared: Prepared, seeds: range, screen: Screen) -> None:
 
 def _show_found(found: Found, screen: Screen, *, verbose: bool) -> None:
     shrunk = found.shrunk
-    shrink.show(shrunk.prepared, shrunk, screen, verbose=verbose)
+    show_shrunk(shrunk.prepared, shrunk, screen, verbose=verbose)
     for fault in shrunk.scenario.get("fault", ()):
         screen.say(f"fault: {fault['kind'].replace('_', ' ')} on {fault['target']}")
     screen.say()

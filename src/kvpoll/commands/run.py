@@ -186,7 +186,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             raise BadInput(f"{option} cannot be combined with --record, --real or --engine")
         if not plan.hunts:
             return seeds.act(plan, arguments, screen)
-        from kvpoll.commands import hunt
+        from kvpoll.commands import hunt  # It loads the explorer, which a plain run can do without.
 
         return hunt.act(plan, arguments, screen)
     if plan.checks and (arguments.real or arguments.engine):

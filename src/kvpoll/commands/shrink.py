@@ -12,18 +12,14 @@ from kvpoll.commands.options import add_verbose, lasting
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.replay import parse_line, parse_recorded
 from kvpoll.commands.run import add_arguments
-from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural, seconds
-from kvpoll.sim.campaigns.plan import Prepared, prepare
+from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural
+from kvpoll.commands.shrinking import show_shrunk, shrink_with_status
+from kvpoll.sim.campaigns.plan import prepare
 from kvpoll.sim.campaigns.replay import recorded_line
-from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
-from kvpoll.sim.inputs.scenario_text import Document
-from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.file_access import ENCODING, create_text, reading, require_no_input, unpacked_name
 from kvpoll.spec.protocol import REFERENCE
 from kvpoll.spec.source import BadInput
-
-STOPPED: Final = {BY_CTRL_C: "interrupted", BUDGET: "time budget used up"}
 
 FLAGS: Final = {"changes": "--set", "checks": "--check", "defects": "--defect"}
 """The options whose flag is not their name."""
@@ -65,7 +61,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.json:
         screen.json(result.as_json(path, reference_holds))
     else:
-        show(prepared, result, screen, verbose=arguments.verbose)
+        show_shrunk(prepared, result, screen, verbose=arguments.verbose)
         if result.judge.profile.name != REFERENCE:
             _show_reference(reference_holds, screen)
         screen.say(f"written to {path} after {plural(result.shrunk.tried, 'run')}")
@@ -85,44 +81,11 @@ def _check_output(out: str | None) -> None:
         path.unlink()
 
 
-def show(prepared: Prepared, result: sim.ShrinkResult, screen: Screen, *, verbose: bool) -> None:
-    """Print the violation of a shrunk run, and its size."""
-    shrunk = result.shrunk
-    violated = result.judge.violation
-    if shrunk.ended in STOPPED:
-        screen.say(f"{STOPPED[shrunk.ended]}: this is the smallest run so far", "bold")
-    what = symptom(violated.invariant, prepared.protocol.invariants)
-    evidence = violated.text
-    if not verbose:
-        evidence = violated.evidence.plain(result.names, pulls=prepared.pulls)
-    screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {evidence}")
-    screen.say(result.changes if verbose else _sizes(result))
-    if shrunk.crashed:
-        crashed = plural(shrunk.crashed, "smaller run")
-        screen.say(f"{crashed} crashed the simulator and did not count", "yellow")
-
-
 def _show_reference(holds: bool, screen: Screen) -> None:
     if holds:
         screen.say("every invariant holds under reference")
     else:
         screen.say("the file has no expectation for reference")
-
-
-def _sizes(result: sim.ShrinkResult) -> str:
-    """Say what is left of the run, with the earlier number where it has changed."""
-    nouns = {
-        "faults": "fault",
-        "departures": "reordered message",
-        "requests": "request",
-        "ranks": "rank",
-    }
-    parts = []
-    for name, noun in nouns.items():
-        before = getattr(result.before, name)
-        after = getattr(result.after, name)
-        parts.append(plural(after, noun) + ("" if before == after else f" (was {before:,})"))
-    return f"shrunk to {', '.join(parts)}"
 
 
 def _run_options(arguments: argparse.Namespace) -> argparse.Namespace:
@@ -154,25 +117,6 @@ def _is_trace(path: Path) -> bool:
             return file.read(4).decode(ENCODING, "replace").startswith("{")
     except OSError:
         return False
-
-
-def shrink_with_status(
-    prepared: Prepared, seed: int, wanted: str | None, budget_s: float, screen: Screen
-) -> sim.ShrinkResult:
-    """Shrink the run of one seed, and show the progress."""
-    with screen.status("looking for the violation") as show_status:
-
-        def progress(what: str, tried: int, best: Document) -> None:
-            faults = len(best.get("fault", ()))
-            requests = len(best["workload"]["requests"])
-            left = f"{plural(faults, 'fault')}, {plural(requests, 'request')} left"
-            show_status(
-                f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far"
-            )
-
-        return sim.shrink(
-            prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress
-        )
 
 
 def _save(result: sim.ShrinkResult, path: Path) -> bool:

@@ -28,11 +28,16 @@ from kvpoll.sim.campaigns.causes import find_causes
 from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.races import choose, race_names
 from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.protocol import REFERENCE, base_of, labelled, load
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Admitted, Stream
 
 LIMIT_S: Final = 20.0
-"""A search that has used this much CPU time starts no further run, and has missed its race."""
+"""A search that has used this much CPU time has missed its race."""
+
+COMPARED_S: Final = 10.0
+"""The limit of the plain swarm, which would otherwise take most of this part's time."""
 
 FIRST_SEED: Final = 4096 * 100
 """A multiple of every level's period, so that the hunt begins as it does at seed 0."""
@@ -78,48 +83,52 @@ class Find(NamedTuple):
 
 
 def hunting(rounds: Rounds) -> Iterator[Row]:
-    """Yield, for each group of races, how many each search finds and how fast."""
+    """Yield, for each group of races, how many a search finds and how fast."""
     cases = list(filter(None, map(on_the_fleet, race_names(load()))))
-    for is_tuning, is_plain in itertools.product((False, True), (True, False)):
-        group = [
-            case
-            for case in cases
-            if (case.name in TUNING) == is_tuning and case.is_plain == is_plain
-        ]
-        races = (
-            f"{'tuning' if is_tuning else 'held-out'} races, {'TP8' if is_plain else 'PP or DP'}"
-        )
-        for is_hunt in (True, False):
-            finds = {}
-            for case in group:
+
+    def searched(is_tuning: bool, is_plain: bool, is_hunt: bool = True) -> dict[str, Find]:
+        finds = {}
+        for case in cases:
+            if (case.name in TUNING) == is_tuning and case.is_plain == is_plain:
                 rounds.announce(case.name, 0)
-                finds[case.name] = search(case, is_hunt, FIRST_SEED)
-            has_target = is_hunt and is_plain and not is_tuning
-            yield from _rows(
-                f"{races}, {'--first' if is_hunt else 'plain swarm'}", finds, has_target
-            )
+                limit_s = LIMIT_S if is_hunt else COMPARED_S
+                finds[case.name] = search(case, is_hunt, FIRST_SEED, limit_s)
+        return finds
+
+    held_out = searched(is_tuning=False, is_plain=True)
+    title = "held-out races on TP8"
+    yield _found(f"{title}, --first", held_out, LIMIT_S)._replace(least=90)
+    yield _found(f"{title}, --first", held_out, COMPARED_S)
+    yield _median(f"{title}, --first", held_out)._replace(most=1)
+    plain = searched(is_tuning=False, is_plain=True, is_hunt=False)
+    yield _found(f"{title}, plain swarm", plain, COMPARED_S)
+    yield _median(f"{title}, plain swarm", plain)
+    for is_tuning, is_plain in ((False, False), (True, True), (True, False)):
+        finds = searched(is_tuning, is_plain)
+        title = f"{'tuning' if is_tuning else 'held-out'} races on "
+        title += "TP8, --first" if is_plain else "PP or DP, --first"
+        yield _found(title, finds, LIMIT_S)
+        yield _median(title, finds)
 
 
-def _rows(title: str, finds: dict[str, Find], has_target: bool) -> Iterator[Row]:
-    missed = sorted(name for name, find in finds.items() if find.cpu_s == math.inf)
-    found = len(finds) - len(missed)
-    with_symptom = sum(find.has_symptom for find in finds.values())
-    note = f"{found} of {len(finds)}"
-    if with_symptom:
+def _found(title: str, finds: dict[str, Find], limit_s: float) -> Row:
+    found = [find for find in finds.values() if find.cpu_s <= limit_s]
+    note = f"{len(found)} of {len(finds)}"
+    if limit_s == LIMIT_S:
+        with_symptom = sum(find.has_symptom for find in found)
         note += f", {with_symptom} of them in a run that breaks the race's own invariant"
-    if missed:
-        note += f"; missed: {', '.join(missed)}"
-    least = 90 if has_target else None
-    yield Row(f"{title}: found", 100 * found / len(finds), "%", least=least, note=note)
-    # A miss counts as slower than every find.
+        if missed := sorted(name for name, find in finds.items() if find.cpu_s > limit_s):
+            note += f"; missed: {', '.join(missed)}"
+    share = 100 * len(found) / len(finds)
+    return Row(f"{title}: found in {limit_s:g} CPU s", share, "%", note=note)
+
+
+def _median(title: str, finds: dict[str, Find]) -> Row:
+    """A miss counts as slower than every find."""
     median_s = median(find.cpu_s for find in finds.values())
-    yield Row(
-        f"{title}: median",
-        median_s if median_s < math.inf else None,
-        " CPU s",
-        most=1 if has_target else None,
-        note="" if median_s < math.inf else "half or more were missed",
-    )
+    if median_s == math.inf:
+        return Row(f"{title}: median", None, " CPU s", note="half or more were missed")
+    return Row(f"{title}: median", median_s, " CPU s")
 
 
 def on_the_fleet(name: str) -> Case | None:
@@ -164,17 +173,26 @@ def _defects_of(race: Prepared) -> str:
     return labelled(REFERENCE, list(dict.fromkeys(parts)))
 
 
-def search(case: Case, is_hunt: bool, first_seed: int, limit_s: float = LIMIT_S) -> Find:
+def search(case: Case, is_hunt: bool, first_seed: int, limit_s: float) -> Find:
     """Run seeds until one breaks. Raises RuntimeError if the reference breaks in it too."""
     prepared = replace(case.prepared, plan=replace(case.prepared.plan, hunts=is_hunt))
     began_s = time.process_time()
+
+    def end_if_late(event: Admitted) -> None:
+        if time.process_time() - began_s > limit_s:
+            raise Enough
+
+    def listen(stream: Stream) -> None:
+        end_at_first_violation(stream)
+        stream.subscribe(Admitted, end_if_late)
+
     for seed in itertools.count(first_seed):
-        outcome = prepared.run(seed, listen=end_at_first_violation)()
+        outcome = prepared.run(seed, listen=listen)()
         cpu_s = time.process_time() - began_s
-        if outcome.violations:
-            break
         if cpu_s > limit_s:
             return Find(math.inf)
+        if outcome.violations:
+            break
     if not is_hunt:
         return Find(cpu_s)
     _require_sound_reference(prepared, seed, list(outcome.violations))
