@@ -278,12 +278,13 @@ class Scenario:
         return [*hooks, *self.model.in_use, *settings, *engine_faults]
 
     def require_plain(self, profile: Profile, what: str, has_pull: bool = False) -> None:
-        """Raise BadInput if the run needs optional mechanisms, which the tool ``what`` lacks.
+        """Raise BadInput if the run needs mechanisms or faults that the tool ``what`` lacks.
 
         has_pull: the tool does support the pull protocol.
         """
         supported = PULL_SETTINGS if has_pull and profile["transfer"] == "pull" else ()
-        unsupported = dict.fromkeys(self._mechanisms(profile, self.faults, supported))
+        undrawn = [fault.kind.name for fault in self.faults if fault.kind.name not in kinds()]
+        unsupported = dict.fromkeys([*self._mechanisms(profile, (), supported), *undrawn])
         if unsupported:
             raise self.source.error(
                 (),

@@ -25,6 +25,7 @@ NEEDS = {
 
 AIMS = {
     "bootstrap_late": {"at_s": 0},
+    "late_start": {"at_s": 0},
     "slow_link": {"factor": 500},
     "engine_call": {"after_s": 0.002},
     "message_field": {"target": "D0", "value": [1]},
@@ -101,9 +102,12 @@ def late_answer(events):
     return any(result.ok and result.ttft_s > 2.5 for result in of_type(trace.Resulted, events))
 
 
-def late_server(events):
-    starts = of_type(trace.NodeStarted, events)
-    return min(start.t for start in starts if start.node == "B0") >= 8
+def late(node):
+    """Return a sign that holds if this node has first started after the fault's 8 s."""
+    return lambda events: (
+        all(start.t >= 8 for start in of_type(trace.NodeStarted, events) if start.node == node)
+        and event("NodeStarted", node=node)(events)
+    )
 
 
 def reused_room(events):
@@ -139,7 +143,8 @@ LOST_MESSAGE = event("Lost")
 
 # For each fault, a function of the events that returns whether the fault has hit.
 SIGNS = {
-    "bootstrap_late": late_server,
+    "bootstrap_late": late("B0"),
+    "late_start": late("P0"),
     "bootstrap_crash": restart("B0"),
     "bootstrap_amnesia": restart("B0"),
     "bootstrap_slow": late_answer,

@@ -157,6 +157,11 @@ def test_a_trace_is_validated_with_the_time_that_its_router_may_take(tmp_path: P
     assert main(["validate", str(tmp_path / "run.jsonl")]) == 0
 
 
+def test_the_explorer_refuses_a_late_engine() -> None:
+    with pytest.raises(BadInput, match="does not support late_start"):
+        sim.explore("sglang-33740")
+
+
 @pytest.mark.parametrize(
     ("scenario", "message"),
     [

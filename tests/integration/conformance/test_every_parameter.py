@@ -144,7 +144,8 @@ OF_REQUESTS += ["dp_override", "room_reuse"]
 def keys_of(tool):
     keys = [f"{kind}.{parameter}" for kind in kinds_of(tool) for parameter in table()[kind].uses]
     # These have only one value.
-    return [key for key in keys if key not in ("router_lag.target", "leg_repeat.target")]
+    fixed = ("router_lag.target", "leg_repeat.target", "late_start.at_s")
+    return [key for key in keys if key not in fixed]
 
 
 @pytest.mark.parametrize(
