@@ -12,6 +12,8 @@ from engines.pair_check.vllm_pairs import CheckedPair
 # isort: split
 from engines.pair_check.checking import checked
 from engines.support.routers import start_router
+from engines.watch.stock_vllm import StockPair
+from engines.watch.watching import validated
 from support import processes
 from support.pair_servers import proxy
 
@@ -110,3 +112,10 @@ def test_a_slow_pair_gets_no_verdict(pair):
 def test_a_killed_prefill_is_found(pair):
     pair.prefill.signal(signal.SIGKILL)
     assert "no response from prefill" in checked(pair, status=1)["servers"]
+
+
+def test_the_decoys_do_not_alarm_the_watcher(model, tmp_path):
+    with running(StockPair(model, tmp_path)) as watched:
+        checked(watched, status=0)
+        report = validated(watched.recordings)
+    assert (report["verdict"], report["moved"], report["paired"]) == ("holds", 5, 5)

@@ -20,7 +20,8 @@ class ToyVllm:
     """Both servers of a pair. The logprobs depend on the whole prompt whose KV is used.
 
     * error: returns what to add to each logprob, given the kv_transfer_params of a request.
-    * load: what decode does with a lease: "loads", "recomputes" or "hangs".
+    * load: what decode does with a lease: "loads", "recomputes" or "hangs". If it "stalls",
+      it answers no other request either.
     """
 
     def __init__(self, connector="nixl", load="loads", error=lambda params: 0.0, running=0):
@@ -57,7 +58,7 @@ class ToyVllm:
                     "lease": next(at for at, each in enumerate(self.leases) if each is prompt),
                 }
             }
-        if params and self.load == "hangs":
+        if self.load == "stalls" or (params and self.load == "hangs"):
             self.closed.wait()
         if params and self.load == "loads":
             self.decoys += prompt != self.leases[params["lease"]]
@@ -131,11 +132,16 @@ def test_a_threshold_that_would_pass_any_kv_gives_no_verdict(doctor, connector):
 
 
 @pytest.mark.parametrize(
-    ("running", "status", "words"), [(0, 1, "waits for the KV"), (3, 4, "load can explain")]
+    ("load", "running", "status", "words"),
+    [
+        ("hangs", 0, 1, "waits for the KV"),
+        ("hangs", 3, 4, "load can explain"),
+        ("stalls", 0, 4, "load can explain"),
+    ],
 )
-def test_a_hang_fails_only_if_decode_is_idle(doctor, monkeypatch, running, status, words):
+def test_a_hang_fails_only_if_decode_is_idle(doctor, monkeypatch, load, running, status, words):
     monkeypatch.setattr(check, "HANG_S", 0.1)
-    found, text = doctor(ToyVllm(load="hangs", running=running), "--limit-s", "3")
+    found, text = doctor(ToyVllm(load=load, running=running), "--limit-s", "5")
     assert found == status
     assert words in text
 

@@ -67,7 +67,10 @@ class Engine(Protocol):
         """Return the likely cause of a gap. Raises Unproven if rounding explains it."""
 
     def explain_hang(self, late: Late) -> str | None:
-        """Return the likely cause of a request without an answer, or None if load may be."""
+        """Return the likely cause of a request without an answer, or None if load may be.
+
+        Raises Late if the server answers nothing else either.
+        """
 
     def route(self, router: Server, prompts: Prompts) -> str:
         """Send requests through a router, and say what they have shown."""

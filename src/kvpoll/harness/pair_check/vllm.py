@@ -19,7 +19,7 @@ from prometheus_client.samples import Sample
 from kvpoll.engines.vllm.params import LOADED, REPORT_LOAD
 from kvpoll.harness.pair_check.client import Failed, Late, Server, Unproven, with_advice
 from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, read_logprobs
-from kvpoll.harness.pair_check.prompts import BLOCK_MIN, Prompts, Tokens
+from kvpoll.harness.pair_check.prompts import BLOCK_MIN, FALLBACK_TOKENS, Prompts, Tokens
 
 COMPLETIONS: Final = "/v1/completions"
 CONNECTOR_QUERIES: Final = "vllm:external_prefix_cache_queries_total"
@@ -188,10 +188,14 @@ class Vllm:
         return answer.gap(self.score(prompt, answer.tokens))
 
     def explain_hang(self, late: Late) -> str | None:
-        running = _by_label(late.server.metrics(), "vllm:num_requests_running", "engine")
-        if late.server is not self.decode or not running or any(running.values()):
+        if late.server is not self.decode:
             return None
-        return f"It runs no request, so it waits for the KV. {self._explain_failed_load()}"
+        running = _by_label(self.decode.metrics(), "vllm:num_requests_running", "engine")
+        if any(running.values()):
+            return None
+        # The gauge does not change during a long step, such as one that compiles kernels.
+        self._complete(self.decode, list(FALLBACK_TOKENS[:BLOCK_MIN]), 1, secrets.token_hex(16))
+        return f"It answers other requests, so it waits for the KV. {self._explain_failed_load()}"
 
     def route(self, router: Server, prompts: Prompts) -> str:
         """Compare decode's counters around a request, since a router would replace a decoy."""
