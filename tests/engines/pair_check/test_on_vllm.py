@@ -42,6 +42,13 @@ def replaced(pair, name, *arguments, **options):
         pair.options = usual_options
 
 
+def test_the_watcher_finds_a_pair_healthy_after_the_decoys(model, tmp_path):
+    with running(StockPair(model, tmp_path)) as watched:
+        checked(watched, status=0)
+        report = validated(watched.recordings)
+    assert (report["verdict"], report["moved"], report["paired"]) == ("holds", 5, 5)
+
+
 def test_a_healthy_pair_passes_and_counts_no_failure(pair):
     notes = checked(pair, status=0)
     assert notes["servers"].startswith("vLLM 0.")
@@ -112,10 +119,3 @@ def test_a_slow_pair_gets_no_verdict(pair):
 def test_a_killed_prefill_is_found(pair):
     pair.prefill.signal(signal.SIGKILL)
     assert "no response from prefill" in checked(pair, status=1)["servers"]
-
-
-def test_the_decoys_do_not_alarm_the_watcher(model, tmp_path):
-    with running(StockPair(model, tmp_path)) as watched:
-        checked(watched, status=0)
-        report = validated(watched.recordings)
-    assert (report["verdict"], report["moved"], report["paired"]) == ("holds", 5, 5)
