@@ -35,6 +35,8 @@ LONG_RUN_EVENTS: Final = 20_000
 AFTER_VIOLATION_S: Final = 60.0
 """How much later than in a long run a trial may break the invariant."""
 
+OUTAGES: Final = frozenset(with_severity(Severity.OUTAGE))
+
 Parts = tuple[str, ...]
 """Defects by name and settings as "name=value", as in the label of a profile."""
 
@@ -123,7 +125,7 @@ def find_causes(
         soon_after_s = outcome.violations[broken[0]].t + AFTER_VIOLATION_S
         until_s = soon_after_s if soon_after_s < outcome.simulated_s else None
 
-    trials = _Trials(prepared, int(outcome.seed), until_s, progress)
+    trials = _Trials(prepared, outcome, until_s, progress)
     causes: list[Cause] = []
     for invariant in broken:
         if trials.is_spent:
@@ -149,10 +151,15 @@ class _Trials:
     """
 
     def __init__(
-        self, prepared: Prepared, seed: int, until_s: float | None, progress: Callable[[int], None]
+        self,
+        prepared: Prepared,
+        outcome: Outcome,
+        until_s: float | None,
+        progress: Callable[[int], None],
     ) -> None:
         self.prepared = prepared
-        self.seed = seed
+        self.seed = int(outcome.seed)
+        self._had_outage = not OUTAGES.isdisjoint(outcome.violations)
         self.until_s = until_s
         self.defects = {defect.name: defect for defect in prepared.profile.defects}
         self.settings = tuple(f"{name}={value}" for name, value in prepared.profile.chosen.items())
@@ -183,8 +190,14 @@ class _Trials:
         return invariant in self._broken[parts]
 
     def has_outage(self, parts: Parts) -> bool:
-        """Return whether the trials so far with only these parts have shown an outage."""
-        return not self._broken[parts].isdisjoint(with_severity(Severity.OUTAGE))
+        """Return whether a run with only these parts, which has been tried, ends in an outage."""
+        if self.until_s is None or not self._had_outage:
+            return not OUTAGES.isdisjoint(self._broken[parts])
+        # The trials end before an outage can show.
+        outcome = self._run_with(parts)()
+        if outcome.interrupted:
+            raise KeyboardInterrupt
+        return not OUTAGES.isdisjoint(outcome.violations)
 
     def _run_with(self, parts: Parts) -> Run:
         prepared = self.prepared

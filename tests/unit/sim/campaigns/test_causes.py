@@ -115,3 +115,15 @@ def test_reproduce_shows_the_cause_with_its_source(capsys):
     main(["reproduce", "late-start", "--profile", "sglang-1.0.1", "--json"])
     (row,) = json.loads(capsys.readouterr().out)["rows"]
     assert row["causes"][0]["needed"] == ["serves-unregistered"]
+
+
+@pytest.mark.slow
+def test_a_fix_is_tried_to_the_end_of_a_long_run_with_an_outage(monkeypatch):
+    monkeypatch.setattr(causes, "LONG_RUN_EVENTS", 0)
+    monkeypatch.setattr(causes, "AFTER_VIOLATION_S", 1.0)
+    plan = Plan(
+        "late-start", "reference", defects=["serves-unregistered", "router-waits-for-both-legs"]
+    )
+    (cause,) = causes_of(plan, "L2")
+    assert cause.until_s is not None
+    assert cause.leave_outage == ("router-waits-for-both-legs",)
