@@ -1,5 +1,6 @@
 """vLLM's inline check, on a stand-in for the parts of the scheduler that it reads."""
 
+import re
 import sys
 from types import SimpleNamespace as Record
 
@@ -234,7 +235,11 @@ def test_the_check_goes_on_while_nothing_can_be_written(tmp_path, caplog):
     decode.watcher.recorder.files.folder = tmp_path / "file" / "watch"
     (tmp_path / "file").touch()
     decode.watcher.recorder.flush()
+    [counts] = tmp_path.glob("*.prom")
+    counts.with_suffix(".tmp").symlink_to("/dev/full")
     decode.serve("r", [EMPTY, LOADED])
+    decode.watcher.recorder.flush()
+    assert re.search(rf"^{vllm_metrics.WRONG}\S+ 1$", counts.read_text(), re.MULTILINE)
     assert "loses events" in caplog.messages[0]
     assert "request 'r' may decode from wrong KV" in caplog.messages[1]
 

@@ -6,7 +6,6 @@ which recording ends first. A violation rests on the stricter bounds of ``offers
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Sequence
 from statistics import median_low
@@ -22,7 +21,6 @@ SAMPLED: Final = 1024
 MATCHED: Final = (("room", "room"), ("lease", "read"), ("prefill's prompt", "decode's prompt"))
 """The kinds of samples that belong together. Two requests can have one prompt, so that is last."""
 
-_STARTS: Final = re.compile(rb'.{0,16}"(Admitted|Prompted)"')
 _GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
 
 Sample = dict[int, float]
@@ -53,7 +51,7 @@ def relate_unread(ranks: Sequence[Rank]) -> None:
 
 def _samples(rank: Rank) -> defaultdict[str, Sample]:
     samples: defaultdict[str, Sample] = defaultdict(dict)
-    for event in rank.source.preview(_STARTS):
+    for event in rank.source.preview():
         if isinstance(event, trace.Admitted):
             kind = ("read" if event.decode else "lease") if rank.header.pulls else "room"
             _add(samples[kind], event.pair[0], event.t)

@@ -9,7 +9,6 @@ import io
 import json
 import math
 import os
-import re
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -151,12 +150,13 @@ class Source:
         """The size of what has not been read yet."""
         return max(0, sum(_size(path) for path, _ in self._files.values()) - self._offset)
 
-    def preview(self, names: re.Pattern[bytes]) -> Iterator[Any]:
-        """Yield the events of the lines that begin with a match, and leave them unread."""
+    def preview(self) -> Iterator[Any]:
+        """Yield at least the events with which requests begin, and leave them unread."""
         for _, (path, _) in sorted(self._files.items()):
             with contextlib.suppress(*READ_ERRORS), _open_current(path) as file:
-                lines = filter(names.match, file_limits.TRACE_LINE.lines(file, path))
-                yield from filter(None, map(_decode, lines))
+                for line in file_limits.TRACE_LINE.lines(file, path):
+                    if b'"Admitted"' in line or b'"Prompted"' in line:
+                        yield _decode(line)
 
     def events(self) -> Iterator[Any]:
         """Yield the events that have not been read yet. Raises BadInput for a line that is huge."""

@@ -92,8 +92,14 @@ class Counts:
             lines.append(f"# HELP {name} {HELP[name]}\n# TYPE {name} gauge\n")
             lines.append(f'{name}{{rank="{self._rank}"}} {value}\n')
         draft = self._path.with_suffix(".tmp")
-        draft.write_text("".join(lines), encoding="utf-8")
-        draft.replace(self._path)
+        try:
+            draft.write_text("".join(lines), encoding="utf-8")
+            draft.replace(self._path)
+        except OSError:
+            # On a full disk, the file's own block is the only one to be had.
+            with self._path.open("r+", encoding="utf-8") as file:
+                file.writelines(lines)
+                file.truncate()
         self._written_wrong = wrong
         self._due_s = time.monotonic() + WRITE_S
 
