@@ -24,7 +24,8 @@ may end because its process is about to exit.
 """
 
 PLAIN_PAGES_MAX: Final = 256
-"""More pages of one request are recorded as a ``PageList``."""
+PLAIN_PAGES_ALONE_MAX: Final = 2048
+"""More pages of one request are a ``PageList``. Without TP, packing pays off later."""
 
 Target = tuple[str, int, int]
 """The host and port of a decode rank, and the aux row that it has offered with its pages."""
@@ -53,6 +54,7 @@ class SglangEvents(Events):
     ) -> None:
         self._role = role
         self._share = share
+        self._plain_max = PLAIN_PAGES_MAX if share[1] > 1 else PLAIN_PAGES_ALONE_MAX
         self._ended_loops: deque[trace.LoopStopped] = deque(maxlen=REMEMBERED)
         super().__init__(node)
 
@@ -156,7 +158,7 @@ class SglangEvents(Events):
         if transfer is None:
             return
         self._holding.remember(key, transfer)
-        if pages is not None and len(pages) > PLAIN_PAGES_MAX:
+        if pages is not None and len(pages) > self._plain_max:
             self._list(pages)
             pages = pages[:1]
         numbers = () if pages is None else tuple(pages.tolist())
