@@ -21,6 +21,7 @@ from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import Fault, Kind, hunted, prolonged
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import engine_of
 
 GROWTH: Final = 4
@@ -92,12 +93,22 @@ def draw_trial(seed: int, scenario: Scenario, load: Sequence[Arrival]) -> Trial:
             index = rng.randrange(len(faults))
             faults[index] = prolonged(rng, faults[index], LONGEST_S)
             duration_s = max(duration_s, math.ceil(faults[index].at_s + faults[index].for_s))
+    if scenario.topology.prefill_first:
+        faults = [fault for fault in faults if not _delays_handover(fault)]
     return Trial(arrivals, tuple(faults), duration_s, has_whole_load)
 
 
 def _kinds_for(scenario: Scenario) -> list[Kind]:
     has_mechanisms = scenario.model.problem_with(scenario.topology) is None
     return hunted(scenario.topology, has_mechanisms)
+
+
+def _delays_handover(fault: Fault) -> bool:
+    """Return whether a fault holds decode's leg back after prefill has answered.
+
+    If the client leaves meanwhile, nobody can tell prefill, whatever the protocol.
+    """
+    return fault.kind.name == "leg_delay" and NodeName.parse(fault.target).is_decode
 
 
 def _thinned(

@@ -99,6 +99,25 @@ def test_a_race_that_needs_load_is_found_when_the_traffic_has_grown() -> None:
     assert prepared.trial(seed).has_whole_load
 
 
+def test_it_raises_no_alarm_for_a_client_that_leaves_between_prefill_and_decode() -> None:
+    scenario = FLEET | {
+        "topology": {
+            "adapter": "vllm",
+            "prefill": {"count": 2},
+            "decode": {"kv_pages": 30, "dp": 2},
+        },
+        "workload": {
+            "kind": "poisson",
+            "rate_per_s": 1,
+            "input_tokens": 3000,
+            "output_tokens": 1500,
+        },
+        "timing": {"hostile_s": 16},
+    }
+    prepared = prepare(Plan("vllm.toml", faults="swarm", hunts=True), text=write(scenario))
+    assert prepared.run(131)().holds
+
+
 def test_a_plain_swarm_keeps_its_workload_and_kinds_of_fault() -> None:
     prepared = prepare(Plan("fleet.toml", faults="swarm"))
     assert prepared.run(0).arrivals is None
