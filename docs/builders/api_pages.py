@@ -31,8 +31,8 @@ CONTENTS: Final = {
     },
     "sim.md": {
         "kvpoll.sim": """
-            run explore shrink Options RunResult ExploreResult ShrinkResult Violation
-            Counterexample Outcome Scenario load_scenario find names_available Run
+            run hunt explore shrink Options RunResult ExploreResult ShrinkResult HuntResult
+            Violation Counterexample Outcome Scenario load_scenario find names_available Run
         """
     },
     "testing.md": {
