@@ -6,6 +6,7 @@ import snapshot
 from support.release_source import CHECKOUT
 
 VARIABLES = {
+    "KVPOLL_API_KEY",
     "KVPOLL_DEBUG",
     "KVPOLL_LIMIT_SCALE",
     "KVPOLL_OPTIONS",

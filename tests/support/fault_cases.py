@@ -178,7 +178,7 @@ SIGNS = {
     "drain": restart("P0"),
     "engine_call": event("Resulted", ok=False),
     "message_loss": LOST_MESSAGE,
-    "connection_refused": LOST_MESSAGE,
+    "connection_refused": late_answer,
     "scheduler_pause": late_answer,
     "prefill_rejection": failure("prefill_rejection"),
     "activity_pause": late_answer,

@@ -114,6 +114,9 @@ class _Draw:
         for_s = self._span_s(0.02, 0.3)
         at_s = START_S - for_s - self._span_s(0.02, 0.5)
         self._add(rng.choice(("quick_restart", "quick_restart", "drain")), "P0", at_s, for_s=for_s)
+        # A replica that saw the connection close would drop its route.
+        for engine in ("D0", "D1"):
+            self._add("partition", engine, at_s - 0.002, for_s=for_s + 0.004, peer="P0")
         self._request(START_S, late_side=rng.choice((None, None, "prefill")))
         gap_s = self._span_s(0.005, 0.3)
         if rng.random() < 0.6:

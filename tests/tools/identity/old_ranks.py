@@ -24,7 +24,8 @@ def copy_package(release: str, folder: Path) -> None:
         reason = archived.stderr.decode().strip()
         raise LookupError(f"cannot read {release} ({commit}): {reason}; use a clone with history")
     package = folder / "kvpoll"
-    left_out = shutil.ignore_patterns("__pycache__", "statemachine", "results")
+    # Modules that the release lacks stay, since today's simulator imports them.
+    left_out = shutil.ignore_patterns("__pycache__", "results")
     shutil.copytree(ROOT / "src" / "kvpoll", package, ignore=left_out)
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as archive:
         archive.extractall(package, filter="data")

@@ -19,4 +19,4 @@ def test_the_repeat_line_of_validate_keeps_a_defect_file(tmp_path, monkeypatch, 
     assert main(["run", "happy", "--defect", "mine.toml", "--record", "trace.jsonl"]) == 4
     assert main(["validate", "trace.jsonl", "--defect", "mine.toml"]) == 4
     repeat = shlex.split(capsys.readouterr().out.splitlines()[-1])
-    assert repeat[-2:] == ["--defect", "mine.toml"] and main(repeat[1:]) == 0
+    assert repeat[-2:] == ["--defect", "mine.toml"] and main(repeat[1:]) == 4

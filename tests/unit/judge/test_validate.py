@@ -306,12 +306,12 @@ def test_what_people_see(tell: Any) -> None:
 
     status, lines = tell("bad.jsonl", "--profile", "after-sglang-24772")
     assert status == 1
-    assert lines[0].startswith("bad.jsonl:32: D0 SetupFinished, room ")
+    assert lines[0].startswith("bad.jsonl:33: D0 SetupFinished, room ")
     assert "  before: Failed/Unreserved (route_refused)" in lines
     assert "  allowed: SetupFinished is ignored in Failed/Unreserved (route_refused)" in lines
     assert "  explained by: before-sglang-24772" in lines
     assert any(
-        line.startswith("bad.jsonl:32: S3 breaks on D0: SetupFinished moved the room")
+        line.startswith("bad.jsonl:33: S3 breaks on D0: SetupFinished moved the room")
         for line in lines
     )
 
@@ -325,8 +325,8 @@ def test_one_object_for_programs(tell: Any) -> None:
         len(DEFECTIVE),
         1,
     )
-    assert (told["first"]["line"], told["first"]["explained_by"]) == (32, ["before-sglang-24772"])
-    assert told["violations"][0]["invariant"] == "S3" and told["violations"][0]["line"] == 32
+    assert (told["first"]["line"], told["first"]["explained_by"]) == (33, ["before-sglang-24772"])
+    assert told["violations"][0]["invariant"] == "S3" and told["violations"][0]["line"] == 33
 
 
 def test_archives_and_pipes(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:

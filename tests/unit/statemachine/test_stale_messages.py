@@ -22,6 +22,7 @@ from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill import backlog
 from kvpoll.statemachine.prefill import identity as prefill_identity
 from kvpoll.statemachine.prefill.sender import Sender
+from kvpoll.statemachine.prefill.unread import Unread
 from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.messages import Destination, Receipt
 
@@ -47,7 +48,8 @@ def data_of(value, seen):
     if isinstance(value, list | deque):
         return [data_of(each, seen) for each in value]
     if isinstance(value, set):
-        return set(value)
+        # The timer that expires "unread" is no more a request's than that table is.
+        return {each for each in value if getattr(each, "__func__", None) is not Unread._forget_old}
     if isinstance(value, tuple) or not type(value).__module__.startswith("kvpoll."):
         return value
     if id(value) in seen:
