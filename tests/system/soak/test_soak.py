@@ -108,4 +108,4 @@ def test_the_committed_soak_is_whole_and_the_page_says_what_it_said() -> None:
         and found["holds"]
         and not found["problems"]
     )
-    assert found["line"] in (HOUSE / "docs" / "benchmarks.md").read_text(encoding="utf-8")
+    assert found["line"] in (HOUSE / "tests" / "system" / "README.md").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""The plots of docs/benchmarks.md. Each replaces the rows that it shows in its part's table.
+"""The plots of the full tables. Each replaces the rows that it shows in its part's table.
 
 The file of results identifies a row only by its title, so the plots read their labels from the
 titles. Whoever rewords a title in one of these parts must change its plot too.

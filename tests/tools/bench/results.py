@@ -1,4 +1,4 @@
-"""The recorded results: their file, and the section of the manual that is generated from it."""
+"""The recorded results: their file, and the pages that are generated from it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tools.bench.children import ROOT
+from tools.bench.headlines import HEADLINES
 from tools.bench.plots import PLOTS
 from tools.bench.rows import Row
 
@@ -17,11 +18,12 @@ from kvpoll.commands.screen import plural
 from kvpoll.spec import RELEASE
 
 STORE: Final = ROOT / "reports" / "results" / "bench.json"
+TABLES: Final = STORE.with_suffix(".md")
 PAGE: Final = ROOT / "docs" / "benchmarks.md"
 
 BEGIN: Final = "<!-- written by kvpoll bench --save -->"
 END: Final = "<!-- end of the figures -->"
-"""The generated section of the page lies between these two comments."""
+"""The generated section of a page lies between these two comments."""
 
 
 class Result(NamedTuple):
@@ -30,6 +32,11 @@ class Result(NamedTuple):
     on: str
     rounds: int
     rows: list[Row]
+
+    @property
+    def release(self) -> str:
+        """The release of kvpoll that was measured. ``this_machine`` puts it last."""
+        return self.on.rpartition(" ")[2]
 
     def title(self, part: str) -> str:
         """Return the heading of this part's table."""
@@ -76,24 +83,40 @@ def save(measured: Mapping[str, Result], order: Iterable[str]) -> None:
     ]
     STORE.write_text("{\n" + ",\n".join(lines) + "\n}\n", encoding="utf-8")
 
-    page = PAGE.read_text(encoding="utf-8")
-    PAGE.write_text(with_figures(page, results, order), encoding="utf-8")
+    for path, text in pages(results, order).items():
+        path.write_text(text, encoding="utf-8")
 
     for part, result in measured.items():
         if part in PLOTS:
             PLOTS[part].draw(result.rows, STORE.parent / "figures" / f"{part}.png")
 
 
-def with_figures(page: str, results: Mapping[str, Result], order: Iterable[str]) -> str:
-    """Return the page with its generated section written from these results."""
-    before, _, rest = page.partition(BEGIN)
-    _, _, after = rest.partition(END)
+def pages(results: Mapping[str, Result], order: Iterable[str]) -> dict[Path, str]:
+    """Return the text of both pages, with their generated sections written from these results."""
     paragraphs = []
     for part in order:
         if part in results:
             paragraphs += _paragraphs(part, results[part])
-    section = "\n\n".join(paragraphs)
+    return {
+        TABLES: _with_section(TABLES, "\n\n".join(paragraphs)),
+        PAGE: _with_section(PAGE, "\n".join(_headline_table(results))),
+    }
+
+
+def _with_section(page: Path, section: str) -> str:
+    before, _, rest = page.read_text(encoding="utf-8").partition(BEGIN)
+    _, _, after = rest.partition(END)
     return f"{before}{BEGIN}\n\n{section}\n\n{END}{after}"
+
+
+def _headline_table(results: Mapping[str, Result]) -> Iterator[str]:
+    yield "| Figure | Result | Method | Details, and kvpoll's release |"
+    yield "|---|---:|---|---|"
+    for part, what, label, method in HEADLINES:
+        result = results[part]
+        measured = {row.what: row.measured for row in result.rows}.get(what, "open")
+        link = f"[`{part}`](../reports/results/{TABLES.name}#{part})"
+        yield f"| {label} | {measured} | {method} | {link}, {result.release} |"
 
 
 def _paragraphs(part: str, result: Result) -> Iterator[str]:
@@ -101,11 +124,12 @@ def _paragraphs(part: str, result: Result) -> Iterator[str]:
 
     The table leaves out the project's targets, which only the command shows.
     """
-    yield f"**{result.title(part)}**"
+    yield f"## {part}"
+    yield f"Medians of {plural(result.rounds, 'round')}, on {result.on}."
     rows = result.rows
     if part in PLOTS:
         plot = PLOTS[part]
-        yield f"![{plot.caption}](../reports/results/figures/{part}.png)"
+        yield f"![{plot.caption}](figures/{part}.png)"
         rows = [row for row in rows if not plot.shows(row)]
     if rows:
         lines = [f"| {row.what} | {row.measured} | {row.note} |" for row in rows]

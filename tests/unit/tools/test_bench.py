@@ -117,7 +117,7 @@ def test_the_command_measures_handshakes_and_keeps_them(
     """
     monkeypatch.setattr(handshakes, "REQUESTS_BY_WINDOW", {4: 20, 1: 5})
     monkeypatch.setattr(environments, "ROOT", tmp_path)
-    for name in ("STORE", "PAGE"):
+    for name in ("STORE", "TABLES", "PAGE"):
         copy = tmp_path / getattr(results, name).name
         copy.write_text(getattr(results, name).read_text())
         monkeypatch.setattr(results, name, copy)
@@ -126,7 +126,7 @@ def test_the_command_measures_handshakes_and_keeps_them(
     said, kept = capsys.readouterr().out, json.loads(results.STORE.read_text())
     assert "handshakes of kvpoll, 4 at once" in said and "`make engines` installs SGLang" in said
     assert kept["steps"] == before["steps"] and kept["handshakes"] != before["handshakes"]
-    assert "| kvpoll beside SGLang, 4 at once | open | " in results.PAGE.read_text()
+    assert "| kvpoll beside SGLang, 4 at once | open | " in results.TABLES.read_text()
 
 
 @pytest.mark.slow
@@ -239,9 +239,9 @@ def test_the_gil_share_is_that_of_the_busier_side() -> None:
 
 
 def test_the_page_shows_the_committed_figures() -> None:
-    page = results.PAGE.read_text(encoding="utf-8")
-    generated = results.with_figures(page, results.load(), bench.PARTS)
-    assert generated == page, "write it with `kvpoll bench PART --save`"
+    for page, generated in results.pages(results.load(), bench.PARTS).items():
+        assert generated == page.read_text(), "write it with `kvpoll bench PART --save`"
+    assert "| open |" not in results.PAGE.read_text()
 
 
 def test_a_ratio_has_two_digits_unless_they_would_hide_a_small_loss() -> None:
