@@ -16,7 +16,7 @@ TARGETS = [
     "P0", "P0/dp1", "P0/dp1/pp1", "P0/dp1/pp1/tp1",
     "D0", "D0/dp1", "D0/dp1/pp1", "D0/dp1/pp1/tp1",
 ]  # fmt: skip
-WITHOUT_GROUPS = ("engine_call", "cache_eviction")
+WITHOUT_GROUPS = ("engine_call", "cache_eviction", "preemption")
 """These faults need replicas of one rank."""
 
 

@@ -114,7 +114,8 @@ def _show_found(found: Found, screen: Screen, *, verbose: bool) -> None:
     shrunk = found.shrunk
     show_shrunk(shrunk.prepared, shrunk, screen, verbose=verbose)
     for fault in shrunk.scenario.get("fault", ()):
-        screen.say(f"fault: {fault['kind'].replace('_', ' ')} on {fault['target']}")
+        # A file leaves out the default target, which is the router.
+        screen.say(f"fault: {fault['kind'].replace('_', ' ')} on {fault.get('target', 'R')}")
     screen.say()
     if found.causes:
         show_causes(found.causes, screen)

@@ -7,7 +7,7 @@ from kvpoll.spec.protocol import REFERENCE, labelled
 
 SHOWN_IN = {
     "abort-undoes-success": ["group-release"],
-    "cleared-rooms-are-forgotten": ["dynamo-7489"],
+    "cleared-rooms-are-forgotten": ["late-write"],
     "deadlines-are-fixed": ["long-prompt"],
     "deadlines-follow-the-wall-clock": ["one-room-small"],
     "decode-abort-undoes-success": ["group-release"],

@@ -325,12 +325,13 @@ class Updates:
         self.weights.restart_probe()
 
     def _expect_direct_writes(self) -> None:
-        if self.weights.probe is None:
-            self.weights.probe = direct_writes.Probe(
-                self._worker.get_model(), self.weights.loaded, lambda: not self._is_asleep
-            )
-        else:
+        model = self._worker.get_model()
+        if self.weights.probe is not None:
             self.weights.restart_probe()
+        elif model is not None:
+            self.weights.probe = direct_writes.Probe(
+                model, self.weights.loaded, lambda: not self._is_asleep
+            )
 
     def named(self, version: str) -> None:
         """Record the version that the operator has given to the weights."""

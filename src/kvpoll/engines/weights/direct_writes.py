@@ -147,7 +147,7 @@ class Probe:
         self._is_resident = is_resident
         self._reading: _Reading | None = None
         self._read_at_s = 0.0
-        first = next(model.parameters())
+        first = next(model.parameters(), torch.empty(0))
         self._device = first.device
         self._stream = SideStream(first)
         self.restart()

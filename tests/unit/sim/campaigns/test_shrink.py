@@ -369,6 +369,8 @@ def test_a_known_race_is_told_in_few_steps(
     # it needs a request that fills decode, an abort, and messages out of order
     if name == "sglang-26912":
         assert (size.faults, size.departures <= 3, size.requests <= 3) == (2, True, True)
+    elif name == "sglang-21299":  # Messages out of order are enough.
+        assert (size.faults, size.departures, size.requests) == (0, 1, 2)
     else:
         assert (size.faults <= 1, size.departures, size.requests <= 2) == (True, 0, True)
 
