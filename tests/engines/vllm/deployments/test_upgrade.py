@@ -8,6 +8,7 @@ from itertools import permutations
 import pytest
 from engines.vllm.support.models import write_adapter
 from support.release_source import LAST_COMMIT, unpacked
+from support.waiting import until
 
 from kvpoll.harness.servers.server import Launch, Refused, prompt, running
 from kvpoll.harness.servers.vllm import VLLM
@@ -50,7 +51,8 @@ def test_both_mixed_pairs_serve_an_equal_adapter_and_refuse_another(model, tmp_p
                 alone = complete(decode, asked, COUNT, None, adapter)
                 assert got == alone["choices"][0]["token_ids"]
             assert answers["same"] != answers["tiny"]
-            assert decode.transfers()["ok"] >= len(answers)
+            # The metrics lag by up to a second.
+            until(lambda decode=decode: decode.transfers()["ok"] >= 2, "both transfers")
             with pytest.raises(Refused):
                 tokens(prefill, decode, asked, "differs")
             assert "the LoRA adapter differs" in decode.log.read_text()
