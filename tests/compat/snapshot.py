@@ -430,7 +430,7 @@ def integration() -> Json:
         "engine options": sorted(options.OPTIONS),
         "vllm connector": [name for node in bound if (name := node.name) == "KvpollConnector"],
         "sglang backend": sglang_plugin.BACKEND,
-        "environment": sorted({text for text in _strings() if re.fullmatch(r"KVPOLL_([A-Z]+|LIMIT_SCALE)", text)}),
+        "environment": sorted({text for text in _strings() if re.fullmatch(r"KVPOLL_([A-Z]+|API_KEY|LIMIT_SCALE)", text)}),
         "transport options": {name: transports._options(transports._class(name)) for name in transports.NAMES},
         "extras": sorted(project["optional-dependencies"]),
         "entry points": {group: sorted(each) for group, each in {"scripts": project["scripts"], **project["entry-points"]}.items()},
