@@ -6,12 +6,13 @@
 # triggers a reinstall. Their names contain a checksum of this directory's path: a checkout that was copied or moved
 # with its .venv reinstalls itself, and does not run the code it was copied from.
 
-PYTHON ?= python3
+# Ray, NIXL and SlipCover have no build for Python 3.15, so that of .python-version is preferred.
+PYTHON ?= $(or $(shell command -v python$$(cat .python-version)),python3)
 # One more worker than a small machine has cores, because some tests wait for real processes.
 WORKERS ?= 3
 # Installed first, so that no other package picks the version. Without a GPU, avoid gigabytes of CUDA packages by
 # pointing pip at the index of CPU builds, or set TORCH= to leave torch out and skip its tests.
-TORCH ?= torch==2.13.0
+TORCH ?= torch==2.16.0
 ARGS ?=
 # The pytest markers that `make test` selects. `make test-slow`, `test-long` and `engines` run all other tests.
 MARKERS ?= not engines and not slow
@@ -51,7 +52,7 @@ help:
 help-all:
 	@$(HELP) Makefile $(INCLUDED)
 
-##@ Develop (PYTHON=python3.12 creates .venv with that interpreter)
+##@ Develop (PYTHON=python3.14 creates .venv with that interpreter)
 ## demo: install what the demo needs and run it
 demo: $(DEMO_STAMP)
 	@$(VENV)/bin/kvpoll demo
@@ -105,7 +106,7 @@ SITE := .venv-site
 $(SITE)/.installed: Makefile
 	@echo 'Installing MkDocs into $(SITE) ...'
 	@test -x $(SITE)/bin/python || '$(PYTHON)' -m venv $(SITE)
-	@$(SITE)/bin/python $(PIP) mkdocs==1.6.1 mkdocs-material==9.8.3
+	@$(SITE)/bin/python $(PIP) mkdocs==1.6.1 mkdocs-material==9.8.4
 	@touch $@
 
 ## site: build the manual as a website with search, into out/site; fails on a broken link
@@ -149,9 +150,9 @@ $(FULL_STAMP): $(BUILT_FROM) $(VENV)/pyvenv.cfg
 # Check the interpreter first: a venv that fails halfway leaves a broken directory and a long error.
 $(VENV)/pyvenv.cfg:
 	@'$(PYTHON)' -c '' 2>/dev/null || { \
-		echo "kvpoll needs Python 3.11 or newer, and '$(PYTHON)' does not run: install Python, or name one: make PYTHON=python3.12" >&2; exit 1; }
+		echo "kvpoll needs Python 3.11 or newer, and '$(PYTHON)' does not run: install Python, or name one: make PYTHON=python3.14" >&2; exit 1; }
 	@'$(PYTHON)' -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "kvpoll needs Python 3.11 or newer, and '$(PYTHON)' is $$('$(PYTHON)' --version 2>&1): name a newer one: make PYTHON=python3.12" >&2; exit 1; }
+		echo "kvpoll needs Python 3.11 or newer, and '$(PYTHON)' is $$('$(PYTHON)' --version 2>&1): name a newer one: make PYTHON=python3.14" >&2; exit 1; }
 	@'$(PYTHON)' -c 'import ensurepip, venv' 2>/dev/null || { \
 		echo "'$(PYTHON)' cannot create a virtual environment: install the Debian/Ubuntu package python3-venv (apt install python3-venv)" >&2; exit 1; }
 	@echo 'Creating $(VENV) with $(PYTHON) ...'

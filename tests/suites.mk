@@ -57,7 +57,7 @@ attack: $(FULL_STAMP)
 soak: $(FULL_STAMP)
 	@$(TOOL) system.soak.soak $(ARGS)
 
-## test-pythons: the wheel in Python 3.11 to 3.14 from conda-forge (needs micromamba; PYTHONS=3.14 selects)
+## test-pythons: the wheel in Python 3.11 to 3.15 from conda-forge (needs micromamba; PYTHONS=3.14 selects)
 test-pythons: $(FULL_STAMP)
 	@$(TOOL) tools.pythons.check_pythons $(PYTHONS)
 

@@ -8,7 +8,7 @@ MODELLED_NIXL := $(SGLANG)/nixl
 ## engines: the tests that need the real SGLang, Mooncake or NIXL, in .venv-sglang
 engines: $(SGLANG)/.installed $(MODELLED_NIXL)/.unpacked
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal -m engines $(ARGS) \
-	    tests/system/hosts tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py --ignore=$(STAND_INS) || test $$? = 5
+	    tests/system/hosts tests/system/gpu/test_on_emulator.py tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py --ignore=$(STAND_INS) || test $$? = 5
 	@PYTHONPATH='$(abspath $(MODELLED_NIXL))' $(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal \
 	    -m engines $(ARGS) $(STAND_INS) || test $$? = 5
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/sglang/pools/test_beside_mooncake.py
@@ -21,7 +21,7 @@ soak-hosts: $(SGLANG)/.installed
 RDMA := .venv-rdma
 $(RDMA)/$(TRANSFER_STAMP): $(BUILT_FROM)
 	@echo "Installing NIXL and Mooncake into $(RDMA) ..."
-	@test -x $(RDMA)/bin/python || '$(PYTHON)' -m venv $(RDMA)
+	@$(NEW_ENGINE_VENV)
 	@$(RDMA)/bin/python $(PIP) -e '.[testing]'
 	@$(RDMA)/bin/python $(PIP) --no-deps $(TRANSFER_ENGINES)
 	@touch $@
@@ -41,28 +41,29 @@ test-gpu:
 	@$(GPU)/bin/python $(PIP) -e '.[test,torch]'
 	@$(GPU)/bin/python tests/system/gpu/every_transport.py --pytest $(ARGS)
 
-# The CUDA builds of NIXL and Mooncake run on a mock driver.
-MOCK_CUDA := $(VENV)/cuda-libraries
+# The CUDA builds of NIXL and Mooncake run on a mock driver. The emulator above it needs SGLang's CPU build of torch.
+WITH_CPU_TORCH := $(SGLANG)/bin/python
+MOCK_CUDA := $(SGLANG)/cuda-libraries
 MOCK_RELEASES := nixl==1.6.0 nixl-cu12==1.6.0 mooncake-transfer-engine-cuda13==0.3.14
 MOCK_SOURCE := tests/support/emulated_cuda/driver
 MOCK_LIBRARY = $(CC) -O1 -g -Wall -shared -fPIC -pthread -Wl,-soname,$(1) -o $(MOCK_CUDA)/$(1)
 
 # pip would leave the metadata of another release in the folder.
-$(MOCK_CUDA)/.unpacked: tests/system/libraries.mk | $(VENV)/pyvenv.cfg
+$(MOCK_CUDA)/.unpacked: tests/system/libraries.mk | $(SGLANG)/.installed
 	@echo 'Unpacking $(MOCK_RELEASES) into $(@D) ...'
 	@rm -rf $(@D)
-	@$(VENV_PYTHON) $(BESIDE) $(@D) $(MOCK_RELEASES)
+	@$(WITH_CPU_TORCH) $(BESIDE) $(@D) $(MOCK_RELEASES)
 	@touch $@
 
 # A test selects one of these with the variable MOCK_NIXL.
 OLDER_NIXLS := $(MOCK_CUDA)/oldest/.unpacked $(MOCK_CUDA)/previous/.unpacked
 
 $(MOCK_CUDA)/oldest/.unpacked: $(MOCK_CUDA)/.unpacked
-	@$(VENV_PYTHON) $(BESIDE) $(@D) nixl==1.4.0 nixl-cu12==1.4.0
+	@$(WITH_CPU_TORCH) $(BESIDE) $(@D) nixl==1.4.0 nixl-cu12==1.4.0
 	@touch $@
 
 $(MOCK_CUDA)/previous/.unpacked: $(MOCK_CUDA)/.unpacked
-	@$(VENV_PYTHON) $(BESIDE) $(@D) nixl==1.5.2 nixl-cu12==1.5.2
+	@$(WITH_CPU_TORCH) $(BESIDE) $(@D) nixl==1.5.2 nixl-cu12==1.5.2
 	@touch $@
 
 # NIXL is linked to the runtime of CUDA 12, and Mooncake to that of CUDA 13.
@@ -77,8 +78,8 @@ engines: $(MOCK_CUDA)/libcuda.so.1 $(MOCK_CUDA)/previous/.unpacked
 
 # In a PID namespace of their own, the tests can give a process the id of a dead one.
 ## test-cuda: the CUDA code of NIXL and Mooncake between processes, on a mock driver (ARGS="-m long": the rest)
-test-cuda: $(FULL_STAMP) $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)
-	@$(ALONE) unshare -pf --kill-child --mount-proc $(RUN) pytest -m 'engines and not long' $(or $(TESTS),tests/system/cuda) $(ARGS)
+test-cuda: $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)
+	@$(ALONE) unshare -pf --kill-child --mount-proc $(WITH_CPU_TORCH) -P -m pytest -m 'engines and not long' $(or $(TESTS),tests/system/cuda) $(ARGS)
 
 # The stories of the fence and of the fallbacks, on whatever pip installs today.
 LIBRARY_STORIES := $(addprefix tests/system/cuda/,test_fence.py test_cuda_paths.py test_dying_writer.py)
@@ -87,7 +88,7 @@ NEWEST_RELEASE = $$($(VENV_PYTHON) tests/tools/install/wheels.py newest $(1))
 check-newest-libraries: $(FULL_STAMP)
 	@nixl=$(call NEWEST_RELEASE,nixl) && mooncake=$(call NEWEST_RELEASE,mooncake-transfer-engine-cuda13) && \
 	    echo "+ NIXL $$nixl, Mooncake $$mooncake" && \
-	    $(MAKE_LATER) test-cuda TESTS='$(LIBRARY_STORIES)' MOCK_CUDA=$(VENV)/cuda-libraries-$$nixl-$$mooncake \
+	    $(MAKE_LATER) test-cuda TESTS='$(LIBRARY_STORIES)' MOCK_CUDA=$(SGLANG)/cuda-libraries-$$nixl-$$mooncake \
 	    MOCK_RELEASES="nixl==$$nixl nixl-cu12==$$nixl mooncake-transfer-engine-cuda13==$$mooncake"
 
 LIBFABRIC := $(abspath $(VENV))/libfabric
@@ -107,6 +108,6 @@ test-libfabric: export KVPOLL_MOCK_CUDA := $(abspath $(MOCK_CUDA))
 test-libfabric: export KVPOLL_LIBFABRIC := $(LIBFABRIC)
 # The backend is linked to CUDA even where it moves host memory.
 ## test-libfabric: NIXL with the backend of the EFA recipe, over TCP (needs micromamba, mamba or conda)
-test-libfabric: $(FULL_STAMP) $(LIBFABRIC)/.installed $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)
-	@$(ALONE) $(WITH_INTERFACE) $(RUN) pytest -m engines $(or $(TESTS),tests/system/libfabric) $(ARGS)
-	@test -n '$(TESTS)' || $(ALONE) $(RUN) pytest -m engines tests/system/hosts -k libfabric $(ARGS)
+test-libfabric: $(LIBFABRIC)/.installed $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)
+	@$(ALONE) $(WITH_INTERFACE) $(WITH_CPU_TORCH) -P -m pytest -m engines $(or $(TESTS),tests/system/libfabric) $(ARGS)
+	@test -n '$(TESTS)' || $(ALONE) $(WITH_CPU_TORCH) -P -m pytest -m engines tests/system/hosts -k libfabric $(ARGS)

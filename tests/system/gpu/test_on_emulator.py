@@ -12,7 +12,8 @@ POOL = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.engines  # Their environment has a CPU build of torch.
+@pytest.mark.ci
 def test_the_gpu_tests_pass_on_the_emulator():
     output = launch.run(HERE, POOL)
     assert not re.search("no CUDA device|no GPU", output), output

@@ -22,7 +22,7 @@ from typing import Any
 
 from support.wheel import wheel as built_wheel
 
-VERSIONS = ("3.11", "3.12", "3.13", "3.14")
+VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 ROOT = Path(__file__).resolve().parents[3]
 SCENARIO = "decode-aborts"
 TOY_ENGINE = f"{ROOT}/tests/unit/fuzzing/toy_recovery.py:LeaksInOneStep"
