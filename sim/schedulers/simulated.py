@@ -44,6 +44,7 @@ class Simulated(EngineHost, ABC):
     alive: whether each engine and bootstrap server is up.
     epochs: the latest process instance of each.
     survivors: for an engine that was replaced while paused, the epoch of the old process.
+    left_down: the engines that an order has killed, and that nothing will start again.
     RUNS_FREELY: neither the explorer nor an order chooses the steps. Only then do answers take
         pages, and does the router check health.
     """
@@ -56,6 +57,7 @@ class Simulated(EngineHost, ABC):
     alive: dict[str, bool]
     epochs: dict[str, int]
     survivors: dict[str, int]
+    left_down: frozenset[str] = frozenset()
 
     @abstractmethod
     def random(self, purpose: str) -> Random:
@@ -90,9 +92,13 @@ class Simulated(EngineHost, ABC):
         """Call a function that expires a table entry, after every timeout that is running."""
 
     def confirm_exit(self, peer: PeerInstance, fence: bool) -> bool:
-        """Return whether a peer is provably gone, which is seen only once it has a successor."""
+        """Return whether a peer is provably gone.
+
+        That is seen as late as possible: once it has a successor, or will never get one.
+        """
         engine = engine_of(peer.name)
-        is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
+        is_former = peer.epoch < self.epochs[engine] or engine in self.left_down
+        is_gone = is_former and self.survivors.get(engine) != peer.epoch
         return self.topology.proves_exit and is_gone
 
     @abstractmethod

@@ -407,6 +407,9 @@ class Run:
         world.release()
         _wait_until_quiet(world, scenario.timing, functools.partial(self._advance, world))
         # An order may end while an engine is dead, and nothing restarts it.
+        world.left_down = frozenset(engine.name for engine in cluster.engines() if not engine.up)
+        if world.left_down:
+            _wait_until_quiet(world, scenario.timing, functools.partial(self._advance, world))
         cluster.survey(only_running=True)
         world.watch.finish(world.now)
 

@@ -6,7 +6,15 @@ from collections.abc import Collection
 
 from kvpoll.spec import trace
 from kvpoll.spec.evidence import liveness
-from kvpoll.spec.invariants.monitor import LIVE_POLLS, Cut, Kind, Recent, with_servers
+from kvpoll.spec.invariants.monitor import (
+    LIVE_POLLS,
+    REJECTION,
+    Cut,
+    Kind,
+    Recent,
+    may_refuse_room,
+    with_servers,
+)
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import REPEATED
@@ -79,9 +87,13 @@ class ClientLeaves(PatientMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        return step.was_live != step.is_live
+        return step.was_live != step.is_live or may_refuse_room(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
+        if REJECTION in event.actions:
+            if refused := self._admitted.get(self.request_of(event.node, event.fact_incarnation)):
+                refused.has_lost_decode = True
+            return
         pair = event.incarnation.pair
         if self._requests:
             pair = self.request_of(event.node, event.incarnation)

@@ -11,10 +11,12 @@ from kvpoll.spec.evidence import upkeep
 from kvpoll.spec.invariants.monitor import (
     GONE,
     OPENING,
+    REJECTION,
     Cut,
     Kind,
     Recent,
     TimedMonitor,
+    may_refuse_room,
     with_servers,
 )
 from kvpoll.spec.invariants.progress import PatientMonitor
@@ -131,9 +133,16 @@ class QuiesceZero(PatientMonitor):
     @staticmethod
     def heeds(step: Kind) -> bool:
         fails_during_lookup = step.poll_before == "Bootstrapping" and step.poll_after == "Failed"
-        return step.role == "receiver" and fails_during_lookup
+        return may_refuse_room(step) or (step.role == "receiver" and fails_during_lookup)
 
     def on_stepped(self, event: trace.Stepped) -> None:
+        if REJECTION in event.actions:
+            if holding := self._holdings.get(self.request_of(event.node, event.fact_incarnation)):
+                holding.may_miss_end = True
+        elif event.poll_before == "Bootstrapping" and event.poll_after == "Failed":
+            self._note_failed_lookup(event)
+
+    def _note_failed_lookup(self, event: trace.Stepped) -> None:
         if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
             holding.failed_in_lookup = True
             holding.is_hindered = self.is_hindered(holding.needs)

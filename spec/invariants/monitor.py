@@ -167,6 +167,12 @@ def dummy_ranks(admitted: Admitted) -> set[str]:
     return set(admitted.prefill).difference(*admitted.writers)
 
 
+def may_refuse_room(step: Kind) -> bool:
+    """Return whether decode gets a request for a room that another one has, or has had."""
+    is_opening = step.fact in (OPENING, "RivalOpened")
+    return step.role == "receiver" and is_opening and step.poll_before != "Absent"
+
+
 def shows_prefill_first(fact: str, poll: str) -> bool:
     """Return whether this step shows prefill computing before decode has published pages.
 

@@ -1,7 +1,6 @@
 """The simulator can follow any path of the explorer: under some defect, it is a counterexample."""
 
 import random
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,23 +9,12 @@ from kvpoll import sim
 from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.explorer.search import Broken, Search
-from kvpoll.sim.inputs.order import Crash, Start
-from kvpoll.sim.inputs.order_text import line_of
 from kvpoll.sim.inputs.scenario import find, load_scenario
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.evidence.rendering import Remark
 from kvpoll.spec.protocol import load
 
 HARMFUL = Path(__file__).parents[1] / "unit" / "proof" / "harmful"
-
-
-def with_restarts(scenario):
-    """Start the engines that a path has left down. Only a successor proves a simulated exit."""
-    starts = []
-    for engine in ("P0", "D0"):
-        crash, start = line_of(Crash(engine)), line_of(Start(engine))
-        starts += [start] * (scenario.order.count(crash) - scenario.order.count(start))
-    return replace(scenario, order=(*scenario.order, *starts))
 
 
 @pytest.mark.slow
@@ -58,7 +46,7 @@ def test_paths_that_break_nothing_replay_too(name, monkeypatch):
         path = Broken("S1", Remark(""), searches[0].path_to(state))
         ordered = counterexample.ordered(explored, path, as_explored=True)
         # A step that the simulator cannot take raises.
-        assert not Run(protocol, with_restarts(ordered), explored.profile)().violations
+        assert not Run(protocol, ordered, explored.profile)().violations
 
 
 @pytest.mark.slow

@@ -320,3 +320,22 @@ def test_the_summary_counts_the_runs_that_are_waived(tmp_path):
     printed = summary([check(tmp_path, run) for run in histories])
     assert broken > 0
     assert f"{broken} of 12 runs broke an invariant: 0 failed, and {broken} are waived" in printed
+
+
+def overtaken_attempt():
+    """A slow prefill answers when decode has opened the next attempt of its room."""
+    asked = [
+        {"at_s": 1.0, "room": 7, "input_tokens": 30000, "output_tokens": 2},
+        {"at_s": 1.1, "room": 7, "input_tokens": 100, "output_tokens": 2},
+    ]
+    return {
+        "topology": {"dispatch": "prefill_first", "prefill": {"count": 2}},
+        "workload": {"kind": "requests", "requests": asked},
+    }
+
+
+def test_the_pages_of_an_attempt_that_decode_refuses_come_back_by_their_timeout():
+    result = sim.run(overtaken_attempt())
+    assert result.outcome.causes == {"room_in_use": 1}
+    assert result.violations == ()
+    assert result.outcome.coverage["R1"].relaxed == {"end_not_reported": 1}
