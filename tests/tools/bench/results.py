@@ -32,22 +32,20 @@ class Result(NamedTuple):
     on: str
     rounds: int
     rows: list[Row]
-
-    @property
-    def release(self) -> str:
-        """The release of kvpoll that was measured. ``this_machine`` puts it last."""
-        return self.on.rpartition(" ")[2]
+    release: str = RELEASE
 
     def title(self, part: str) -> str:
         """Return the heading of this part's table."""
-        return f"{part}: medians of {plural(self.rounds, 'round')}, {self.on}"
+        return (
+            f"{part}: medians of {plural(self.rounds, 'round')}, {self.on}, kvpoll {self.release}"
+        )
 
 
 def this_machine() -> str:
-    """Describe the processor, the Python and the release of kvpoll."""
+    """Describe the processor and the Python."""
     cores = plural(len(os.sched_getaffinity(0)), "core")
     python = f"{platform.python_implementation()} {platform.python_version()}"
-    return f"{_processor()} ({cores}), {python}, kvpoll {RELEASE}"
+    return f"{_processor()} ({cores}), {python}"
 
 
 def _processor() -> str:
@@ -67,7 +65,7 @@ def load() -> dict[str, Result]:
     results = {}
     for part, stored in json.loads(STORE.read_text(encoding="utf-8")).items():
         rows = [Row(*fields) for fields in stored["rows"]]
-        results[part] = Result(stored["on"], stored["rounds"], rows)
+        results[part] = Result(stored["on"], stored["rounds"], rows, stored["release"])
     return results
 
 
@@ -125,7 +123,7 @@ def _paragraphs(part: str, result: Result) -> Iterator[str]:
     The table leaves out the project's targets, which only the command shows.
     """
     yield f"## {part}"
-    yield f"Medians of {plural(result.rounds, 'round')}, on {result.on}."
+    yield f"Medians of {plural(result.rounds, 'round')}, on {result.on}, kvpoll {result.release}."
     rows = result.rows
     if part in PLOTS:
         plot = PLOTS[part]
