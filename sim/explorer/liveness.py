@@ -421,7 +421,7 @@ class _CycleBuilder:
         last = np.full(graph.states, -1, np.int64)
         seen = np.zeros(graph.states, np.bool_)
         seen[start] = True
-        frontier = np.array([start])
+        frontier: Ints = np.array([start])
         while frontier.size:
             edges, _ = self.fair_graph.edges_of(frontier)
             edges = edges[self.inside[graph.target[edges]] & self.moves[graph.move[edges]]]

@@ -29,7 +29,7 @@ from enum import Enum
 from http import HTTPStatus
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -686,7 +686,6 @@ def _scheduler_group() -> dist.ProcessGroup:
     for rank, place in enumerate(places):
         members.setdefault(place, []).append(rank)
     # torch requires every rank to create every group, in the same order.
-    groups: dict[tuple[int, int], dist.ProcessGroup] = {}
-    for place, ranks in members.items():
-        groups[place] = dist.new_group(ranks, backend="gloo")
-    return groups[own_place]
+    groups = {place: dist.new_group(ranks, backend="gloo") for place, ranks in members.items()}
+    # torch returns a number only for a group that this rank is not in.
+    return cast("dist.ProcessGroup", groups[own_place])

@@ -444,7 +444,8 @@ def _select(prepared: _Descriptors, indices: ArrayLike) -> Rows:
     rows: Rows = prepared.rows
     if not len(chosen) or chosen.min() < 0 or chosen.max() >= len(rows):
         raise nixlInvalidParamError("NIXL_ERR_INVALID_PARAM")
-    return rows.take(chosen, axis=0)
+    taken: Rows = rows.take(chosen, axis=0)
+    return taken
 
 
 def _notify(sender: Port, receiver: Port, text: Text) -> None:
