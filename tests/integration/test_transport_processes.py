@@ -85,7 +85,7 @@ def test_a_writers_child_does_not_hide_its_death(owner: Owner, writer: processes
 
 
 OTHER_USER = """
-    import os, socket, sys
+    import array, os, socket, sys  # recv_fds needs array, which the other user may be unable to read
     os.setuid(65534)
     raw = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     raw.connect(sys.argv[1].replace("@", "\\0"))

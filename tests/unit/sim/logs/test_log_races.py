@@ -519,7 +519,7 @@ def test_a_truncated_file_is_read_with_a_warning_and_an_unreadable_one_is_refuse
 
 def test_a_long_log_is_streamed_with_progress(monkeypatch):
     monkeypatch.setattr(reading, "BLOCK_BYTES", 1 << 13)
-    Path("long").write_text(DECODE * 30)
+    Path("long").write_text(DECODE * 60)
     Diagnosis().paste(TIMEOUT)  # loads the tables
     found, told = Diagnosis(), []
     tracemalloc.start()
@@ -528,7 +528,7 @@ def test_a_long_log_is_streamed_with_progress(monkeypatch):
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert found.groups["aborted"].count == 30 and len(told) > 10 and peak < len(DECODE) * 10
+    assert found.groups["aborted"].count == 60 and len(told) > 10 and peak < len(DECODE) * 20
 
 
 @pytest.mark.parametrize(
