@@ -55,7 +55,7 @@ endif
 test-pair test-frontends test-watch test-recipes incidents incidents-rust sweep watch-sweep: RELEASE = newest
 test-dynamo: RELEASE = $(firstword $($(ENGINE).others))
 confirm-findings fuzz-gate: RELEASE = $(FOUND_IN)
-test-dynamo: WITH = dynamo
+test-dynamo: WITH = dynamo $(if $(filter vllm,$(ENGINE)),nixl)
 test-load-formats: WITH = loaders
 test-deployments test-doctor test-alone test-frontends test-day test-watch-day day combinations: $(ROUTERS)
 test-pair sweep watch-sweep: export PYTHONHASHSEED = 0
@@ -81,7 +81,7 @@ test-isolation: FILES = $(OWN)/test_isolation.py
 ## test-load-formats: each way to load the weights
 test-load-formats: FILES = $(BOTH)/test_load_formats.py
 ## test-dynamo: behind Dynamo, with the commands of docs/dynamo.md
-test-dynamo: FILES = $(BOTH)/test_dynamo.py
+test-dynamo: FILES = $(BOTH)/test_dynamo.py tests/engines/watch/test_under_dynamo.py
 ## test-frontends: behind the Rust frontend
 test-frontends: FILES += tests/engines/frontends
 ## test-day: the short episodes of an ordinary day, beside the built-in connector

@@ -85,9 +85,18 @@ class Worker(Server):
 
     url: serves Dynamo's health and the engine's metrics.
     kvpoll_url: serves kvpoll's metrics.
+    built_in: replaces the guide's ``--kv-transfer-config`` of vLLM.
+    more: further variables.
     """
 
-    def __init__(self, side: str, model: Path, folder: Path) -> None:
+    def __init__(
+        self,
+        side: str,
+        model: Path,
+        folder: Path,
+        built_in: dict[str, Any] | None = None,
+        **more: str,
+    ) -> None:
         super().__init__(side, folder)
         options = {"trace": str(folder / f"{side}.jsonl"), "metrics_port": free_port()}
         self.kvpoll_url = f"http://127.0.0.1:{options['metrics_port']}"
@@ -95,6 +104,7 @@ class Worker(Server):
         variables = environment(folder) | {
             "PYTHONPATH": f"{site}{os.pathsep}{os.environ['PYTHONPATH']}",
             "DYN_SYSTEM_PORT": str(self.port),
+            **more,
         }
         module = "dynamo.vllm" if IS_VLLM else "kvpoll.engines.sglang.dynamo"
         (arguments,) = (each for each in commands(PAGE, f"python -m {module}", {}) if side in each)
@@ -102,7 +112,7 @@ class Worker(Server):
         if IS_VLLM:
             transfer = json.loads(arguments.pop())
             transfer.setdefault("kv_connector_extra_config", {}).update(options)
-            arguments += [json.dumps(transfer), *VLLM_CPU]
+            arguments += [json.dumps(built_in or transfer), *VLLM_CPU]
             # vLLM 0.31 would compile its sampler within the first request that has a temperature.
             variables["TORCH_COMPILE_DISABLE"] = "1"
         else:

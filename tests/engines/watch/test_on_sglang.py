@@ -12,7 +12,14 @@ from kvpoll.harness.servers.sglang import SGLangPair
 
 # isort: split
 import sglang
-from engines.watch.watching import failures, kinds, loads_the_watcher, traffic, validated
+from engines.watch.watching import (
+    failures,
+    kinds,
+    loads_the_watcher,
+    restart_in_turn,
+    traffic,
+    validated,
+)
 from packaging.version import Version
 
 from kvpoll.engines.watch.checks.waits import LISTED_AFTER_S
@@ -141,6 +148,13 @@ def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path
         report = validated(pair.recordings)
         assert set(kinds(report)) <= {"room_recreated"}
         assert (report["outages"], report["missing"], failures(report)) == ([], [], {})
+
+
+def test_a_rolling_restart_gives_no_alarm(model, tmp_path):
+    with stock_pair(model, tmp_path, is_warmed=False) as pair:
+        answered = restart_in_turn(pair, lambda tokens: pair.answer(tokens, 2), LENGTHS)
+        report = validated(pair.recordings)
+        assert (report["verdict"], report["paired"], report["missing"]) == ("holds", answered, [])
 
 
 def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):

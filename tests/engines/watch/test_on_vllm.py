@@ -12,7 +12,14 @@ from engines.watch.stock_vllm import StockPair
 # isort: split
 import vllm
 from engines.support.asking import alone
-from engines.watch.watching import failures, kinds, loads_the_watcher, traffic, validated
+from engines.watch.watching import (
+    failures,
+    kinds,
+    loads_the_watcher,
+    restart_in_turn,
+    traffic,
+    validated,
+)
 from packaging.version import Version
 from tools.confirm.on_vllm import DEPLOYMENTS
 
@@ -163,6 +170,17 @@ def test_a_folder_that_cannot_be_written_costs_one_log_line(model, tmp_path):
     with running(StockPair(model, tmp_path, recordings=tmp_path / "file" / "watch")) as pair:
         assert not is_wrong(pair, prompt(40), "name000")
         assert pair.decode.log.read_text().count("kvpoll watch loses events") == 1
+
+
+def test_a_rolling_restart_gives_no_alarm_and_decode_counts_from_zero(model, tmp_path):
+    with running(StockPair(model, tmp_path)) as pair:
+        answered = restart_in_turn(pair, lambda tokens: pair.answer(tokens, 2), ORDINARY_LENGTHS)
+        report = validated(pair.recordings)
+        assert (report["verdict"], report["paired"], report["missing"]) == ("holds", answered, [])
+        time.sleep(WRITE_S + 2 * READ_S)
+        served = requests.get(f"{pair.decode.url}/metrics", timeout=30).text
+        assert f"\n{CHECKED} 10.0\n" in served
+        assert f"\n{MISSING} 0.0\n" in served
 
 
 def test_a_killed_prefill_is_named(model, tmp_path):

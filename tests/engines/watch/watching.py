@@ -2,11 +2,14 @@
 
 import asyncio
 import json
+import os
 import random
+import signal
 import time
 from collections import Counter
 
 from support import processes
+from support.waiting import until
 
 from kvpoll.engines.watch.recorder.recorder import FLUSH_S
 from kvpoll.harness.servers.server import prompt
@@ -26,6 +29,21 @@ def validated(folder):
     done = processes.run(processes.kvpoll("validate", str(folder), "--json"), status=None)
     assert done.stdout, done.stderr
     return json.loads(done.stdout)
+
+
+def restart_in_turn(pair, ask, lengths):
+    """Replace prefill and then decode, with traffic before and after each. Return the answers."""
+    answered = traffic(ask, lengths, 8)["answered"]
+    for count, side in enumerate(("prefill", "decode"), 9):
+        validated(pair.recordings)
+        former = getattr(pair, side)
+        os.kill(former.pid, signal.SIGTERM)
+        until(former.has_ended, limit_s=120)
+        former.close()
+        setattr(pair, side, pair.start(side))
+        pair.wait_ready()
+        answered += traffic(ask, lengths, count)["answered"]
+    return answered
 
 
 def loads_the_watcher(code, folder):
