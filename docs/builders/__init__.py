@@ -8,7 +8,7 @@ one that you need:
   ``race_list``, ``defect_pages`` and ``api_pages``.
 * ``make figures``: ``race_figures``, ``up_picture`` and ``screenshot``.
 * ``make matrix``: ``matrix_page``, with ``matrix_settings``.
-* ``make incidents``: ``engines``. ``make day``: ``day``.
+* ``make incidents``: ``engines``.
 
 ``markdown`` and ``invariant_names`` are what they share.
 """

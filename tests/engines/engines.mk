@@ -139,9 +139,9 @@ incidents: $(FULL_STAMP) $$(NEEDS)
 	@for each in kvpoll $(BUILT_IN); do $(IN_ENGINE) -m tools.incidents $(ENGINE) $$each reports/results/engines.json $(ARGS) || exit 1; done
 	@$(TOOL) builders.engines reports/results
 
-## day: an ordinary day beside the built-in connector, into reports/results/day.md
+## day: an ordinary day beside the built-in connector (ARGS names episodes)
 day: $(FULL_STAMP) $$(NEEDS)
-	@$(IN_ENGINE) -m tools.day $(ENGINE) reports/results/day.json; worse=$$?; $(TOOL) builders.day reports/results; exit $$worse
+	@$(IN_ENGINE) -m tools.day $(ENGINE) $(ARGS)
 
 ## pair-gaps: 50 runs of kvpoll doctor --pair on a healthy pair in bf16 (ARGS="CONNECTOR MODEL_FOLDER")
 pair-gaps: $$(NEEDS)

@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-from builders.day import RIGHT, regressions
+from tools.day.comparison import RIGHT, regressions
 from tools.day.play import fleet_class, play
 
 ENGINE = "vllm" if find_spec("vllm") else "sglang"

@@ -6,7 +6,7 @@ built-in connector.
   with default timers.
 * ``play``: traffic and probes during each episode, and the record of what came of them.
 * ``models``: the checkpoints, and which tokens are right.
+* ``comparison``: the ways in which kvpoll's record can be worse.
 
-``builders.day`` compares the two records. ``make day`` plays all episodes, and
-``test_day.py`` some.
+``make day`` plays all episodes, and ``test_day.py`` some.
 """

@@ -1,5 +1,4 @@
-"""``python -m day ENGINE FILE.json [EPISODE ...]`` plays the day, or some episodes, and stores the
-records in the file.
+"""``python -m tools.day ENGINE [EPISODE ...]`` plays the day, or some episodes, and prints each.
 
 The exit status is 1 if kvpoll has done worse than the built-in connector. The servers' logs are
 kept in ``out/day``.
@@ -10,22 +9,19 @@ import signal
 import sys
 from pathlib import Path
 
-from builders import day
+from tools.day import comparison
 from tools.day.play import fleet_class, play
 
 
-def main(engine, path, *names):
+def main(engine, *names):
     folder = Path("out", "day", engine).resolve()
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     is_worse = False
     for ours, theirs in play(engine, folder, names):
-        day.store(Path(path), engine, (ours, theirs))
-        print(
-            f"{ours.name}\n  kvpoll: {day.cell(ours)}\n  {theirs.connector}: {day.cell(theirs)}",
-            flush=True,
-        )
-        for each in day.regressions(ours, theirs):
+        print(f"{ours.name}\n  kvpoll: {comparison.cell(ours)}")
+        print(f"  {theirs.connector}: {comparison.cell(theirs)}", flush=True)
+        for each in comparison.regressions(ours, theirs):
             print(f"  WORSE: {each}", flush=True)
             is_worse = True
     return is_worse

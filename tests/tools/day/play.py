@@ -11,15 +11,14 @@ from itertools import count
 from pathlib import Path
 
 import requests
-from builders.day import ABORTED, RIGHT, WRONG, Episode
 from support.equal_cores import require_all_cores
 from support.release_source import LAST_COMMIT, LAST_VERSION, unpacked
 from tools.day import episodes
+from tools.day.comparison import ABORTED, RIGHT, WRONG, Episode
 from tools.day.fleet import LIMIT_S, at_once
 from tools.day.models import Models
 
 from kvpoll.harness.servers.server import prompt
-from kvpoll.spec import RELEASE
 
 GAP_S, PROBE_S = 1.0, 1.0
 """Between two requests of the steady traffic, and between two probes of a URL."""
@@ -168,7 +167,6 @@ def play_episode(name, episode, fleets):
             dict(probing.failed),
             [server.name for server in each.fleet.servers if server.has_ended()],
             repr(act.exception()) if act.exception() else "",
-            RELEASE,
         )
         for each, probing, act in zip(clients, probes, acts, strict=True)
     ]

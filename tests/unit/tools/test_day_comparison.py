@@ -1,15 +1,9 @@
-"""The comparison of an operator's day notices each way of being worse, and the committed day has
-none.
-"""
-
-from pathlib import Path
+"""The comparison of an operator's day notices each way of being worse."""
 
 import pytest
-from builders import day
-from builders.day import ABORTED, RIGHT, WRONG, Episode, regressions
 from msgspec.structs import replace
+from tools.day.comparison import ABORTED, RIGHT, WRONG, Episode, regressions
 
-REPORTS = Path(__file__).parents[3] / "reports" / "results"
 THEIRS = Episode(
     "burst", "nixl", {"a": RIGHT, "b": "HTTP 400"}, {"pause": 24.0}, 9, {"/ready": 1}, [], ""
 )
@@ -40,11 +34,3 @@ THEIRS = Episode(
 def test_each_way_of_being_worse_is_named(ours, says):
     found = [*regressions(replace(THEIRS, **ours), THEIRS)]
     assert len(found) == bool(says) and all(each.startswith(says) for each in found)
-
-
-def test_the_page_is_current_and_kvpoll_is_worse_in_no_episode():
-    days = day.read(REPORTS / "day.json")
-    assert days.keys() == {"vllm", "sglang"} and (REPORTS / "day.md").read_text() == day.page(days)
-    assert [
-        each for played in days.values() for both in played for each in regressions(*both)
-    ] == []
