@@ -38,6 +38,9 @@ repeats it.
 
 Files are UTF-8, with or without a byte order mark. Any other encoding is an error, except that a
 stray byte in an engine's log is replaced.
+
+[The result of a check](testing.md#the-result-of-a-check) says when a command exits with status 1
+or 4, and what to do about a 4.
 """
 
 

@@ -78,7 +78,8 @@ DIFFERENCES: Final = """\
 ## Differences with earlier reports
 
 kvpoll and the built-in connector do equally well in most of the incidents that both can run, and in
-most of [an ordinary day](../../docs/engines.md#an-ordinary-day). [The grid](#all-incidents) shows every difference. One of them
+most of [an ordinary day](../../docs/engines.md#an-ordinary-day).
+[The grid](#all-incidents) shows every difference. One of them
 relates to an earlier report, and is from two runs with SGLang 1.0.1:
 
 | Injected fault | SGLang's built-in backend, over Mooncake | kvpoll | Earlier reports |
