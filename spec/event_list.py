@@ -7,7 +7,7 @@ import inspect
 from kvpoll.spec.trace import EVENTS, Event
 
 HEAD = """\
-# Trace events
+## Trace events
 
 <!-- Generated from spec/trace.py by `make docs`; edit that file and run it again. -->
 
@@ -32,8 +32,8 @@ def _one_line(docstring: str) -> str:
     return " ".join(docstring.replace("``", "`").split())
 
 
-def page() -> str:
-    """Return the text of docs/events.md."""
+def section() -> str:
+    """Return the last section of docs/traces.md."""
     rows = []
     for name, event in EVENTS.items():
         types = inspect.get_annotations(event)

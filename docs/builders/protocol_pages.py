@@ -87,12 +87,20 @@ def _machine_section(role: Role) -> str:
     return "\n\n".join(paragraphs)
 
 
+def _traces_page() -> str:
+    """Return docs/traces.md with a current list of events. What precedes it is not generated."""
+    events = event_list.section()
+    heading = events.partition("\n")[0]
+    written = (ROOT / "docs/traces.md").read_text(encoding="utf-8").partition(heading)[0]
+    return f"{written.rstrip()}\n\n{events}"
+
+
 def documents(protocol: Protocol) -> dict[str, str]:
     """Return the text of every generated file, by its path in the repository."""
     texts = {
         "docs/protocol.md": page(protocol),
         "docs/exemptions.md": exemptions.page(),
-        "docs/events.md": event_list.page(),
+        "docs/traces.md": _traces_page(),
         "docs/diagrams/overview.mmd": overview(protocol.roles["sender"]),
     }
     for name, role in protocol.profile(REFERENCE).roles.items():
