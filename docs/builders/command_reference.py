@@ -15,7 +15,7 @@ from builders.markdown import code_spans, compact_table
 from kvpoll.commands.verbs import EXAMPLES, EXIT_STATUSES, VERBS, parser_of
 
 HEAD: Final = """\
-# Command reference
+# Commands
 
 <!-- Generated from the argument parsers by `make docs`. Edit src/kvpoll/commands/ and run it again.
 -->

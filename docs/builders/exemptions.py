@@ -9,7 +9,7 @@ from builders.markdown import compact_table
 from kvpoll.spec.invariants import INVARIANTS, REMEMBERED
 from kvpoll.spec.invariants.coverage import Scope, scopes
 
-PREFACE: Final = f"""# What the invariants check and exempt
+PREFACE: Final = f"""# Exemptions: what the invariants check and let pass
 
 <!-- Generated from spec/exemptions.toml by `make docs`; edit that file and run it again. -->
 
