@@ -55,7 +55,7 @@ def merit(outcome):
 
 
 def is_conflict(history, outcome, best):
-    """Return whether a row of "Rooms after a drain" in docs/compatibility.md allows an outcome."""
+    """Return whether a row of "Rooms after a drain" in docs/embedding.md allows an outcome."""
     if "drain" not in history:
         return False
     if outcome.count("w") > best.count("w"):
