@@ -15,7 +15,7 @@ from builders.markdown import code_spans, compact_table
 from kvpoll.commands.verbs import EXAMPLES, EXIT_STATUSES, VERBS, parser_of
 
 HEAD: Final = """\
-# Command reference
+# Commands
 
 <!-- Generated from the argument parsers by `make docs`. Edit src/kvpoll/commands/ and run it again.
 -->
@@ -38,6 +38,9 @@ repeats it.
 
 Files are UTF-8, with or without a byte order mark. Any other encoding is an error, except that a
 stray byte in an engine's log is replaced.
+
+[The result of a check](testing.md#the-result-of-a-check) says when a command exits with status 1
+or 4, and what to do about a 4.
 """
 
 
