@@ -2,7 +2,12 @@
 which one they have.
 """
 
+import time
+from functools import partial
+
 SUPERVISED = "--data-parallel-multi-port-external-lb"
+
+POLL_S = 0.0005
 
 
 def log_version():
@@ -33,6 +38,18 @@ def vllm(arguments):
     if SUPERVISED in arguments:
         entry.main = lambda: vllm_serve(arguments)
     harness.serve(arguments)
+
+
+def vllm_without_spinning(arguments):
+    """Have the engine core and its worker sleep between their polls of each other.
+
+    vLLM spins for a second after each message. That slows no model on a GPU. On two cores, the four
+    processes of a pair take all the time, and the kernel's choices decide how long a step takes.
+    """
+    from vllm.distributed.device_communicators import shm_broadcast
+
+    shm_broadcast.sched_yield = partial(time.sleep, POLL_S)
+    vllm(arguments)
 
 
 def fit_experts_to_cpu():

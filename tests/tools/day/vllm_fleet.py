@@ -54,7 +54,7 @@ class Replica(VLLM):
 
     bootstrap_port = None
 
-    def __init__(self, source, name, model, folder, transfer, more):
+    def __init__(self, source, name, model, folder, transfer, more, main=launch.vllm):
         self.supervisor = None
         if launch.SUPERVISED in more:
             port = free_port()
@@ -66,9 +66,7 @@ class Replica(VLLM):
                 "--data-parallel-rpc-port",
                 str(free_port()),
             ]
-        super().__init__(
-            name, model, folder, transfer, more, Launch(launch.vllm, VARIABLES, source)
-        )
+        super().__init__(name, model, folder, transfer, more, Launch(main, VARIABLES, source))
         self.urls = [self.url]
         if self.supervisor:
             self.urls.append(f"http://127.0.0.1:{self.port + 1}")

@@ -2,6 +2,7 @@
 
 from engines.sglang.support.legs import metric
 from support.waiting import until
+from tools.day.launch import vllm_without_spinning
 from tools.day.vllm_fleet import CONNECTORS, PRELOADED, Replica, VLLMFleet
 
 from kvpoll.harness.servers.server import IMPORTER
@@ -45,7 +46,15 @@ class Deployment(VLLMFleet):
         }
         if self.connector == "kvpoll":
             transfer[EXTRA] = {"transport": "nixl", "bootstrap": "127.0.0.1:0"}
-        return Replica(source, name, self.models.first, self.folder, transfer, SERVER_FLAGS)
+        return Replica(
+            source,
+            name,
+            self.models.first,
+            self.folder,
+            transfer,
+            SERVER_FLAGS,
+            vllm_without_spinning,
+        )
 
     @staticmethod
     def benchmark(arguments: list[str], result_file: str) -> None:
