@@ -9,10 +9,20 @@ all before it too.
 
 from __future__ import annotations
 
+import ctypes
+import fcntl
 import json
+import os
 import sys
 import time
 from typing import Any
+
+# The first releases import these names, which a Python built against an old C library lacks.
+if not hasattr(os, "memfd_create"):
+    os.memfd_create = lambda name, flags: ctypes.CDLL(None).memfd_create(name.encode(), flags)
+    os.MFD_CLOEXEC, os.MFD_ALLOW_SEALING = 1, 2
+    fcntl.F_ADD_SEALS, fcntl.F_GET_SEALS = 1033, 1034
+    fcntl.F_SEAL_SEAL, fcntl.F_SEAL_SHRINK, fcntl.F_SEAL_GROW = 1, 2, 4
 
 import kvpoll
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
