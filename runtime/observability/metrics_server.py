@@ -106,6 +106,11 @@ class _QuietHandler(WSGIRequestHandler):
         self.rfile.close()
         self.rfile = io.BufferedReader(_LimitedRequest(self.connection))
 
+    def get_environ(self) -> dict[str, Any]:
+        """Serve HTTP/0.9 too: Python 3.14 gives its headers a type that wsgiref cannot read."""
+        self.headers = self.headers or self.MessageClass()
+        return super().get_environ()
+
     def get_stderr(self) -> io.StringIO:
         """Discard wsgiref's traceback for a response that could not be sent. ``_respond`` records
         all others.
