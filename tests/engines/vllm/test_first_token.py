@@ -385,6 +385,7 @@ def bytecodes_of_decode(engines, on_prefill):
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the budget is for CPython 3.11")
 def test_a_request_stays_within_its_budget_of_bytecodes(start, monkeypatch):
     monkeypatch.setattr(snapshots, "INTERVAL_S", 3600)
+    monkeypatch.setattr(snapshots, "IDLE_DELAY_S", 3600)
     engines = start()
     paths = {"ok": {}, "not_offered": {"logprobs": 0}, "parameters": {"temperature": 0.5}}
     for reason, on_prefill in paths.items():

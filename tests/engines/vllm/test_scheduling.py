@@ -173,14 +173,19 @@ def recorded_snapshots(engine: Engine) -> list[Any]:
     return snapshots
 
 
-def end_metrics_interval(engine: Engine) -> None:
+def stop_metrics_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
+    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.IDLE_DELAY_S", 1e6)
+
+
+def fire_metrics_timer(engine: Engine) -> None:
     """Fire the timer that wakes an engine for its metrics."""
     engine.scheduler.connector.snapshots._timer.function()
 
 
 @pytest.mark.parametrize("ending", ["idle", "paused"])
 def test_requests_share_one_snapshot_for_which_an_idle_engine_steps(start, monkeypatch, ending):
-    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
+    stop_metrics_timers(monkeypatch)
     prefill, decode = start("prefill"), start("decode")
     sent = {engine: recorded_snapshots(engine) for engine in (prefill, decode)}
     for rid in "abc":
@@ -192,7 +197,7 @@ def test_requests_share_one_snapshot_for_which_an_idle_engine_steps(start, monke
         assert transfers(engine) == {"ok": 3}
         if ending == "idle":
             engine.core.input_queue = queue.Queue()
-            end_metrics_interval(engine)
+            fire_metrics_timer(engine)
             assert engine.core.input_queue.get_nowait() == (EngineCoreRequestType.WAKEUP, None)
         else:
             engine.scheduler.set_pause_state(PauseState.PAUSED_ALL)
@@ -205,6 +210,21 @@ def test_requests_share_one_snapshot_for_which_an_idle_engine_steps(start, monke
             last["kvpoll_healthy"],
         ) == (3, 0, 1)
         assert (last["kvpoll_bytes_written"] > 0) == (engine is prefill)
+
+
+def test_a_busy_engine_keeps_its_interval_and_reports_once_it_is_idle(start, monkeypatch):
+    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
+    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.IDLE_DELAY_S", 0)
+    decode = start("decode")
+    sent = recorded_snapshots(decode)
+    decode.add("short", prompt(20, 1), {})
+    decode.add("long", prompt(20, 2), {}, max_tokens=30)
+    run(lambda: "short" in decode.ended, decode)
+    decode.scheduler.connector.snapshots._timer.join(10)
+    run(lambda: "long" in decode.ended, decode)
+    assert len(sent) == 1, "only the engine's first step has taken one"
+    run(lambda: not decode.scheduler.has_requests(), decode)
+    assert len(sent) == 2
 
 
 @pytest.mark.parametrize("order", ["fcfs", "priority"])
@@ -501,13 +521,13 @@ def test_the_last_snapshot_has_a_declined_request(
     """vLLM collects metrics only in a step. The endpoint's thread is slower here than all steps of
     the request.
     """
-    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
+    stop_metrics_timers(monkeypatch)
     prefill, decode, asked = start("prefill"), start("decode"), prompt(70, 1)
     reported = recorded_snapshots(decode)
     decode.add("r", asked, computed(prefill, "r", asked), prompt_logprobs=1)
     own(decode.ranks[0]).receiver.endpoint.do(time.sleep, 0.3)
     run(lambda: not decode.scheduler.has_requests(), decode)
-    end_metrics_interval(decode)
+    fire_metrics_timer(decode)
     decode.step()
     assert (
         sum(

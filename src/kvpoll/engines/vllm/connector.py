@@ -377,7 +377,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.next_step.give_up:
             with logged("planning a snapshot of the metrics"):
                 self.snapshots.note_change()
-        if self.snapshots.plan_step():
+        if self.snapshots.plan_step(self.next_step.has_forward):
             self.next_step.takes_snapshot = True
             self._is_snapshot_due = True
         return self.next_step.take()

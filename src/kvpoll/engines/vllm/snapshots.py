@@ -2,7 +2,7 @@
 
 vLLM collects a connector's metrics only in a step. A snapshot is pickled and passes through three
 processes, so a busy engine takes one at an interval, however many requests it serves. An engine
-that falls idle before it has reported its last requests is woken for one more step.
+that falls idle before it has reported its last requests takes one more step.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from kvpoll.engines.vllm.scheduler import Scheduler
 
 INTERVAL_S: Final = 1.0
-"""The time between two snapshots, and so about the longest that ``/metrics`` lags behind."""
+"""The time between a busy engine's snapshots, and so about the longest that ``/metrics`` lags."""
+IDLE_DELAY_S: Final = 0.1
+"""How long after a change an idle engine steps. vLLM's workers spin for a second after each step,
+so a later step would keep a core busy for longer."""
 
 
 class SnapshotSchedule:
@@ -45,12 +48,12 @@ class SnapshotSchedule:
         """Make sure that a snapshot follows, because a counter or a gauge may have changed."""
         if self._timer is None and self._core is not None:
             self._is_overdue = False
-            self._timer = threading.Timer(INTERVAL_S, self._ask_for_step)
+            self._timer = threading.Timer(IDLE_DELAY_S, self._ask_for_step)
             self._timer.daemon = True
             self._timer.start()
 
     @contained()
-    def plan_step(self) -> bool:
+    def plan_step(self, has_forward: bool) -> bool:
         """Return whether the step that is being planned takes a snapshot.
 
         If so, a new interval begins.
@@ -59,7 +62,8 @@ class SnapshotSchedule:
         has_interval_passed = (
             self._last_snapshot_s is None or now_s - self._last_snapshot_s >= INTERVAL_S
         )
-        if not (has_interval_passed or self.needs_step):
+        is_idle_with_change = self.needs_step and not has_forward
+        if not (has_interval_passed or is_idle_with_change):
             return False
         self._last_snapshot_s = now_s
         self.cancel()
