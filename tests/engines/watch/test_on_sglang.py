@@ -16,6 +16,7 @@ from engines.watch.watching import (
     failures,
     kinds,
     loads_the_watcher,
+    restart,
     restart_in_turn,
     traffic,
     validated,
@@ -152,7 +153,12 @@ def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path
 
 def test_a_rolling_restart_gives_no_alarm(model, tmp_path):
     with stock_pair(model, tmp_path, is_warmed=False) as pair:
-        answered = restart_in_turn(pair, lambda tokens: pair.answer(tokens, 2), LENGTHS)
+        answered = restart_in_turn(
+            pair,
+            lambda tokens: pair.answer(tokens, 2),
+            LENGTHS,
+            may_start=lambda: "Lost connection with prefill" in pair.decode.log.read_text(),
+        )
         report = validated(pair.recordings)
         assert (report["verdict"], report["paired"], report["missing"]) == ("holds", answered, [])
 
@@ -276,6 +282,16 @@ def test_a_session_that_stays_failed_and_a_crashed_bootstrap_server_are_named(mo
         asyncio.run(until(lambda: "Lost connection with prefill" in pair.decode.log.read_text()))
         assert refused(pair, range(10, 16)) == 6
         assert failures(validated(pair.recordings))["bootstrap-ended"] == 6
+
+
+def test_a_restart_of_prefill_that_decode_has_missed_is_named(model, tmp_path):
+    variables = {"SGLANG_DISAGGREGATION_HEARTBEAT_INTERVAL": "600"}
+    with stock_pair(model, tmp_path, variables=variables) as pair:
+        restart(pair, "prefill")
+        assert refused(pair, range(1, 7), 5) == 6
+        report = validated(pair.recordings)
+    assert failures(report) == {"stale-prefill-address": 6}
+    assert [outage["race"] for outage in report["outages"]] == ["sglang-36029"]
 
 
 def test_a_bootstrap_server_that_started_late_is_named(model, tmp_path):

@@ -31,17 +31,22 @@ def validated(folder):
     return json.loads(done.stdout)
 
 
-def restart_in_turn(pair, ask, lengths):
+def restart(pair, side, may_start=lambda: True):
+    validated(pair.recordings)
+    former = getattr(pair, side)
+    os.kill(former.pid, signal.SIGTERM)
+    until(former.has_ended, limit_s=120)
+    former.close()
+    until(may_start, limit_s=120)
+    setattr(pair, side, pair.start(side))
+    pair.wait_ready()
+
+
+def restart_in_turn(pair, ask, lengths, may_start=lambda: True):
     """Replace prefill and then decode, with traffic before and after each. Return the answers."""
     answered = traffic(ask, lengths, 8)["answered"]
     for count, side in enumerate(("prefill", "decode"), 9):
-        validated(pair.recordings)
-        former = getattr(pair, side)
-        os.kill(former.pid, signal.SIGTERM)
-        until(former.has_ended, limit_s=120)
-        former.close()
-        setattr(pair, side, pair.start(side))
-        pair.wait_ready()
+        restart(pair, side, may_start)
         answered += traffic(ask, lengths, count)["answered"]
     return answered
 

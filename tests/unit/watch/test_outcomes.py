@@ -116,6 +116,26 @@ def test_the_failures_of_a_killed_prefill_are_named_and_are_no_outage(is_killed,
     assert report.verdict == ("holds" if is_killed else "breaks")
 
 
+@pytest.mark.parametrize("server", ["p:1", "elsewhere"])
+@pytest.mark.parametrize("cause", [TIMEOUT, ABORT])
+def test_pages_that_keep_going_to_a_replaced_prefill_are_an_outage(cause, server, tmp_path):
+    story = SglangStory(tmp_path)
+    story.answer(1.0, 1)
+    story.prefill.at(3.0)
+    successor = Recorded(tmp_path, "prefill", SglangEvents("p:2", "sender"), 5.0, server=server)
+    for room in range(2, 10):
+        successor.at(6.0).opened(room, BOOTSTRAPPING, room, f"r{room}", "")
+        story.decode.at(6.0).opened(room, POLL_NUMBERS["WaitingForInput"], room, f"r{room}", "p:0")
+        story.decode.events.published(room, np.array([room]), room, [("p", 1)])
+    for room in range(2, 10):
+        story.decode.at(20.0).stored(room, FAILED, cause)
+    story.decode.at(60.0)
+    successor.at(60.0)
+    report = checked(tmp_path)
+    assert groups(report) == [("failed", "stale-prefill-address", 8)]
+    assert report.verdict == "breaks"
+
+
 def test_a_lease_that_comes_late_does_not_hide_that_its_prefill_was_killed(tmp_path):
     story = VllmStory(tmp_path)
     story.answer(1.0, "first")

@@ -171,8 +171,9 @@ def _has_never_found_prefill(sides: Sides) -> bool:
 
 def _inferred(sides: Sides, leg: Transfer, cause: str, bootstraps: Sequence[Rank]) -> str | None:
     """Return a cause that no single rank can know."""
-    if stopped(sides.prefills, leg):
-        return PREFILL_STOPPED
+    if gone := stopped(sides.prefills, leg):
+        has_successor = sides.prefill and not any(each.rank in gone for each in sides.prefill)
+        return "stale-prefill-address" if has_successor else PREFILL_STOPPED
     if stopped(sides.decodes, leg):
         return DECODE_STOPPED
     if cause in LOOKUPS and _has_bootstrap_ended(sides, leg, bootstraps):
