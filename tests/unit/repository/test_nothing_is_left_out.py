@@ -165,6 +165,7 @@ def test_every_test_runs_in_ci_or_before_a_release(tmp_path):
     without_dynamo = [[word for word in step if "dynamo" not in word] for step in steps]
     assert left_out(collected | unselected, without_dynamo) == [
         "tests/engines/both/test_dynamo.py",
+        "tests/engines/watch/test_under_dynamo.py",
         *unselected,
     ]
 
