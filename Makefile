@@ -63,7 +63,7 @@ failed=''; \
 echo '+ ruff check .'; $(RUN) ruff check . || failed="$$failed ruff-check"; \
 echo '+ ruff format --check .'; $(RUN) ruff format --check . || failed="$$failed ruff-format"; \
 echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache --no-logo || failed="$$failed import-linter"; \
-echo '+ mypy'; $(RUN) mypy || failed="$$failed mypy"; \
+echo '+ mypy$(if $(TORCH),, is skipped: it needs torch)'; test -z '$(TORCH)' || $(RUN) mypy || failed="$$failed mypy"; \
 test -z "$$failed" || { echo "lint failed:$$failed"; exit 1; }
 endef
 

@@ -20,9 +20,12 @@ from kvpoll.testing import fuzz
 NAME = f"{sys.modules[LeaksInOneStep.__module__].__file__}:LeaksInOneStep"
 FAILS = Fault("transfer_fail", "decode", 0.0), Request()
 
+traced = pytest.mark.skipif(sys.version_info >= (3, 15), reason="SlipCover has no build for 3.15")
+
 
 @pytest.mark.slow
 @pytest.mark.long
+@traced
 def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(fuzzer, tmp_path):
     # Of the seeds 0 to 3, two find it within 400 cases.
     assert not fuzzer.fuzz(LeaksInOneStep, cases=400, seed=1, sweep="skip").findings
@@ -35,6 +38,7 @@ def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(fuzzer, tmp_pa
 
 
 @pytest.mark.slow
+@traced
 def test_a_seed_repeats_with_any_jobs_and_only_a_corpus_makes_cases_depend_on_coverage(
     fuzzer, tmp_path
 ):
@@ -50,6 +54,7 @@ def test_a_seed_repeats_with_any_jobs_and_only_a_corpus_makes_cases_depend_on_co
     )
 
 
+@traced
 def test_the_summary_lists_what_never_ran_and_a_stored_case_runs_first(fuzzer, tmp_path):
     def never_ran(case):
         save_corpus(path := tmp_path / "corpus.json", LeaksInOneStep.title, [case])
@@ -80,6 +85,7 @@ def test_unused_modules_of_a_package_are_listed_after_the_connector(tmp_path):
     ]
 
 
+@traced
 def test_a_corpus_loses_only_cases_that_have_run_and_add_nothing(fuzzer, tmp_path):
     redundant, useful = Case(steps=(Abort("decode"), Wait(1), *FAILS)), Case(steps=FAILS)
     unsupported, late = (
@@ -101,6 +107,7 @@ def interrupt(report):
         raise KeyboardInterrupt
 
 
+@traced
 def test_an_interrupted_search_saves_its_corpus(fuzzer, tmp_path):
     report = fuzzer.fuzz(
         SmallBatches,
