@@ -9,6 +9,9 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+
+pytest.importorskip("torch")
+
 import torch
 from support import processes
 from support.release_source import unpacked

@@ -19,6 +19,9 @@ import threading
 from pathlib import Path
 
 import pytest
+
+pytest.importorskip("torch")
+
 import torch
 
 from kvpoll.engines import uses, watch

@@ -3,6 +3,9 @@
 import weakref
 
 import pytest
+
+pytest.importorskip("torch")
+
 import torch
 
 from kvpoll.engines.weights import direct_writes

@@ -16,6 +16,9 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 import pytest
+
+pytest.importorskip("torch")
+
 import torch
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 

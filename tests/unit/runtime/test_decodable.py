@@ -4,6 +4,7 @@ first long write.
 
 from pathlib import Path
 
+import pytest
 from support import processes
 
 ROOT = Path(__file__).parents[3]
@@ -35,6 +36,7 @@ print(*(f"{each.__module__}.{each.__name__}" for each in forms if prepares(each)
 
 
 def test_every_message_type_is_prepared_by_its_import():
+    pytest.importorskip("torch")
     names = [
         ".".join(("kvpoll", *path.relative_to(folder.parent).with_suffix("").parts))
         for folder in (ROOT / "runtime", ROOT / "src/kvpoll/engines")
