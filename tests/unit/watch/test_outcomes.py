@@ -136,6 +136,19 @@ def test_pages_that_keep_going_to_a_replaced_prefill_are_an_outage(cause, server
     assert report.verdict == "breaks"
 
 
+def test_a_rank_that_outlives_its_neighbour_is_no_successor(tmp_path):
+    story = SglangStory(tmp_path, server="p", position="tp0")
+    killed = Recorded(
+        tmp_path, "prefill", SglangEvents("p:2", "sender"), server="p", position="tp1"
+    )
+    killed.at(3.0)
+    story.prefill.at(6.0).opened(1, BOOTSTRAPPING, 1, "r", "")
+    story.decode.at(6.0).opened(1, POLL_NUMBERS["WaitingForInput"], 1, "r", "p:0")
+    story.decode.events.published(1, np.array([1]), 0, [("p", 1), ("p", 2)])
+    story.end(20.0, 1, "Failed", TIMEOUT)
+    assert groups(checked(story.until(60))) == [("failed", "prefill-stopped", 1)]
+
+
 def test_a_lease_that_comes_late_does_not_hide_that_its_prefill_was_killed(tmp_path):
     story = VllmStory(tmp_path)
     story.answer(1.0, "first")

@@ -172,8 +172,7 @@ def _has_never_found_prefill(sides: Sides) -> bool:
 def _inferred(sides: Sides, leg: Transfer, cause: str, bootstraps: Sequence[Rank]) -> str | None:
     """Return a cause that no single rank can know."""
     if gone := stopped(sides.prefills, leg):
-        has_successor = sides.prefill and not any(each.rank in gone for each in sides.prefill)
-        return "stale-prefill-address" if has_successor else PREFILL_STOPPED
+        return "stale-prefill-address" if _has_successor(sides, gone) else PREFILL_STOPPED
     if stopped(sides.decodes, leg):
         return DECODE_STOPPED
     if cause in LOOKUPS and _has_bootstrap_ended(sides, leg, bootstraps):
@@ -198,6 +197,15 @@ def stopped(ranks: Sequence[Rank], leg: Transfer) -> list[Rank]:
         and (rank.has_exited or rank.silent_s > own.silent_s + STOPPED_S)
         and rank.silent_s > end_of(leg).age_s - TOGETHER_S
     ]
+
+
+def _has_successor(sides: Sides, gone: list[Rank]) -> bool:
+    """Return whether the request went only to live ranks, of which one replaces a stopped one."""
+    ranks = [rank_of(leg) for leg in sides.prefill]
+    if any(rank in gone for rank in ranks):
+        return False
+    vacated = {rank.header.position for rank in gone}
+    return any(rank.header.position in vacated for rank in ranks)
 
 
 def _engine_of(ranks: Sequence[Rank]) -> list[Rank]:
