@@ -30,8 +30,8 @@ class DecodeTransfer(Transfer):
     them. ``release`` when the request has ended or failed, and reuse the pages once
     ``pages_reusable``.
 
-    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their
-    old contents.
+    * absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their
+      old contents.
     """
 
     absent_layers: frozenset[int] = frozenset()
@@ -56,20 +56,22 @@ class DecodeTransfer(Transfer):
           to send. The transfer owns them until ``pages_reusable``. It fails with "page_in_use" if
           another transfer still holds one. If the whole prompt is cached, give none: only the aux
           data is then transferred.
-        * expect: a prefix that the payload of every prefill rank must have, such as a digest of the
-          prompt. Otherwise the transfer fails with "prefill has computed another prompt". It is
-          required, unless ``Settings.skip_checks`` has "prompt".
+        * expect: a digest of the prompt. The payload of every prefill rank must begin with it, or
+          the transfer fails with "prefill has computed another prompt".
         * after: an event or function, as in ``send``. Prefill gets the pages once it returns True.
           Give it if work that is queued on the device may still access them, such as the last pass
           of their previous request.
-        * digest_bytes: in place of ``expect``, for an engine that compares the prompt in ``aux()``
-          itself. That is one prefill rank's payload, and the others must begin with the same
-          ``digest_bytes`` bytes.
+        * digest_bytes: the length of the digest, for an engine that compares the prompt itself and
+          gives no ``expect``. ``aux()`` has the payload of only one prefill rank, so kvpoll checks
+          that the payloads of the others begin with the same ``digest_bytes`` bytes.
 
-        Returns False, and takes no pages, if the transfer has failed. Raises TransferError before
-        WaitingForInput, on a second call and after ``release``; for a duplicate page, or a page
-        outside the pool; without a digest; and for a ``digest_bytes`` that no payload can have, or
-        with ``expect``.
+        Returns False, and takes no pages, if the transfer has failed. Raises TransferError:
+
+        * before WaitingForInput, on a second call, or after ``release``;
+        * for a duplicate page, or a page outside the pool;
+        * with neither ``expect`` nor ``digest_bytes``, unless ``Settings.skip_checks`` has
+          "prompt";
+        * with both of them, or with a ``digest_bytes`` that no payload can have.
         """
         if digest_bytes:
             self._check_digest_bytes(digest_bytes, expect)
@@ -156,10 +158,13 @@ class DecodeTransfer(Transfer):
         return self._read_row(shown.row)
 
     def stamp(self) -> bytes | None:
-        """Return the data of prefill's stamp, for as long as ``aux`` is valid.
+        """Return the data of prefill's stamp, from Success until ``release``.
 
-        Returns None if prefill's layout has no ``stamped``, and b"" if the stamp cannot be read.
-        Only one rank sends it, so it is also b"" if the writers belong to two instances of prefill.
+        Returns None if prefill's layout has no ``stamped``. Returns b"" if the stamp cannot be
+        read, which includes whenever ``aux`` returns None.
+
+        It is also b"" if the KV came from two process instances of prefill. Only one rank sends the
+        stamp, so it would not describe the weights of the other instance.
         """
         row = self.aux()
         if row is None or self._has_several_instances:

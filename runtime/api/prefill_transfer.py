@@ -31,9 +31,11 @@ class PrefillTransfer(Transfer):
     def wanted(self) -> int | None:
         """Return how many pages decode has asked for, or None before WaitingForInput.
 
-        It is 0 if decode has the whole prompt cached, or needs no pages from this rank (MLA). An
-        engine that sees a number may ``send``. If decode's pages are larger, this still counts
-        prefill's, and each ``send`` must fill whole pages of decode.
+        Once it is not None, the engine may ``send``. It is 0 if decode has the whole prompt cached,
+        or needs no pages from this rank (MLA).
+
+        It counts prefill's pages, even if decode's are larger. In that case, each ``send`` must
+        fill whole pages of decode.
         """
         wanted = self._shown.wanted
         return None if wanted is None else sum(wanted)
@@ -74,33 +76,35 @@ class PrefillTransfer(Transfer):
         optional_payload: bytes = b"",
         stamp: aux_row.Stamp | None = None,
     ) -> bool:
-        """Send the next pages of the prompt. If the transfer has failed, take none and return
-        False.
+        """Send the next pages of the prompt.
 
         * pages: page numbers in this rank's pool (list or array), in prompt order, continuing
-          earlier sends. Each decode rank gets the layers and heads that it needs. Their contents
-          must not change until ``pages_reusable``. Several transfers may send the same pages.
+          earlier sends. Each decode rank gets the layers and heads that it needs. The pages must
+          not change until ``pages_reusable``. Several transfers may send the same pages.
         * last: these are the final pages. Only then may ``pages`` be empty.
         * after: for KV that is still being computed, an event with ``query()`` (``torch.Event``) or
           a function. The pages are read once it returns True. It must not block or be a coroutine
           function. ``pages_reusable`` waits for it too, so it must also become True if the request
           fails.
 
-        The other arguments are what decode reads with ``aux()``. They need ``last``. Pass them on
-        every rank of the last pipeline stage, since each decode rank gets them from only one.
+        The other arguments go into the aux row, and need ``last``. Pass them on every rank of the
+        last pipeline stage, since each decode rank gets its row from only one of them.
+
         * first_token: the id of the token that prefill sampled.
         * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
-        * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes, and by default
-          256. If decode's row is too small for it, the transfer fails. Decode compares its start
-          with ``expect``. Give that digest in the earlier stages too, or else the transfer fails
-          with "room_ambiguous".
+        * payload: the engine's own data. Begin it with the digest of the prompt that decode passes
+          to ``publish(expect=...)``. Earlier pipeline stages must send that digest too, or the
+          transfer fails with "room_ambiguous". The limit is ``layout.row_bytes - 64`` bytes, by
+          default 256. If decode's row is too small for the payload, the transfer fails.
         * optional_payload: appended to ``payload`` only if decode's row has room for both.
-        * stamp: the weights that have computed the KV, which decode reads with ``stamp()``. Give it
-          if and only if the layout has ``stamped``. It takes up to 192 bytes of the row.
+        * stamp: describes the weights that have computed the KV; decode reads it with ``stamp()``.
+          Give it if and only if the layout has ``stamped``. It takes up to 192 bytes of the row.
 
-        Raises TransferError before WaitingForInput, after the last pages and after ``release``; for
-        no pages or a page outside the pool; and for aux data that does not fit its field or row, or
-        a layout without rows.
+        Returns False, and takes no pages, if the transfer has failed. Raises TransferError:
+
+        * before WaitingForInput, after the last pages, or after ``release``;
+        * for a page outside the pool, or for no pages without ``last``;
+        * for aux data that does not fit its field or row, or if the layout has no aux rows.
         """
         given = page_list(pages)
         work = self._device_work("send", after)

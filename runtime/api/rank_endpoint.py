@@ -294,8 +294,9 @@ class Endpoint(ABC):
     def progressed(self) -> None:
         """Report that the engine's scheduler has taken a step, and is not paused.
 
-        It is cheap enough for every step. Once an engine has called this, its requests are renewed
-        only for ``engine_stall_s`` after the latest call.
+        It is cheap enough for every step. The first call turns on the detection of a hung
+        scheduler: if no call follows for ``engine_stall_s``, the endpoint stops its keep-alives, so
+        that the engine's requests can time out.
         """
         now_s = clock.now_s()
         if now_s < self._progress_due_s:
@@ -327,7 +328,7 @@ class Endpoint(ABC):
     def health(self) -> Health:
         """Return whether a request can finish here (``ok``), and why. It never blocks.
 
-        ``Health`` describes the keys.
+        docs/monitoring.md describes the keys.
         """
         return health.report(self.last_status(), self.metrics.uncompared)
 
@@ -363,10 +364,14 @@ class Endpoint(ABC):
     def drain(self, timeout_s: float) -> bool:
         """Reject new requests, and block until the admitted ones are released and hold no pages.
 
-        For a planned scale-down. No admitted request fails because of it: prefill stays registered
-        until decode has published for each. Returns False if some remain after ``timeout_s``
-        seconds; ``close`` would then abort them. Raises TransferError in a callback. A request that
-        only decode has admitted fails with "never_opened", and decode then looks prefill up again.
+        Use it for a planned scale-down. It fails no request that this endpoint has admitted:
+        prefill stays registered until decode has published its pages for each of them.
+
+        If prefill drains, a request that only decode has admitted fails with "never_opened". Decode
+        then looks prefill up again.
+
+        Returns False if requests remain after ``timeout_s`` seconds; ``close`` would abort them.
+        Raises TransferError in a callback.
         """
         self.client.refuse_own_thread("drain")
         if not self.client.is_draining:
@@ -382,17 +387,20 @@ class Endpoint(ABC):
     def close(self) -> None:
         """Abort the unfinished transfers, notify the peers, and release all resources.
 
-        Blocks for at most ``CLOSE_LIMIT_S`` plus two seconds. Idempotent, and safe in a signal
-        handler and while other threads admit and send. In a callback it returns at once, and
+        It blocks for at most seven seconds, and a second call has no effect. It is safe in a signal
+        handler, and while other threads admit and send. In a callback it returns at once, and
         another thread does the work.
 
-        Peers get a Goodbye, which frees their quarantined pages, only if all transfers were aborted
-        within ``ORDERLY_LIMIT_S`` and no write of this rank is still in flight. Otherwise they must
-        detect the exit themselves, and the remaining transfers fail without being logged or
-        counted. Pages of this rank that are not free by then never will be: the process must keep
-        that memory allocated, or exit. The pool stays readable as long as something refers to it. A
-        pending DNS lookup can outlast the call. So can the transport's shutdown, if the GPU or its
-        library hangs; it then keeps the pool allocated, and a warning is logged.
+        Peers receive a Goodbye message, which frees the pages that they have quarantined for this
+        rank. It is sent only if all transfers were aborted within three seconds, and no write of
+        this rank is still in flight. Otherwise the peers must detect the exit themselves, and the
+        remaining transfers fail without being logged or counted.
+
+        Pages of this rank that are not reusable by then never will be. The process must keep that
+        memory allocated, or exit. The pool stays readable as long as something refers to it.
+
+        A pending DNS lookup can outlast the call. So can the transport's shutdown, if the GPU or
+        its library hangs. The transport then keeps the pool allocated, and a warning is logged.
         """
         if self.client.is_forked():  # A forked child must leave its parent's sockets alone.
             return

@@ -55,7 +55,8 @@ class GroupEvent(Generic[T]):
     | Kind | What the group has done | What the engine does |
     |---|---|---|
     | "ready" | | ``send`` or ``publish``, now or in a later step |
-    | "succeeded" | ``release``; on decode, ``commit`` | Decode: generate, then ``release`` |
+    | "succeeded", on prefill | ``release`` | Keep the pages |
+    | "succeeded", on decode | ``commit`` | Generate, then ``release`` |
     | "failed" | ``abort`` and ``release`` | Answer the client, and keep the pages |
     | "free" | Forgotten the request | Reuse its pages |
 
@@ -82,17 +83,21 @@ class _Request(Generic[T]):
 
 
 class RankGroup(Generic[T]):
-    """Makes the ranks of one engine act alike on their transfers. Each rank creates one.
+    """Makes the ranks of one engine take the same decision for each request, in the same step.
 
-    * endpoint: this rank's.
-    * all_gather: the engine's collective. It takes this rank's message, and returns those of all
-      ranks in the order of the ranks. A message can be pickled, or sent as JSON.
-    * waits_for_device: must be True. "free" waits for every ``after`` of the request, as
-      ``pages_reusable`` does, so each must happen even if its request fails.
+    Each rank creates one.
 
-    To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that
-    comes too late for the step in which the request succeeds has no effect, as after ``commit``.
-    Free pages only on the event "free": a transfer's own ``pages_reusable`` covers one rank.
+    * endpoint: this rank's endpoint.
+    * all_gather: the engine's blocking collective. It takes this rank's message, and returns those
+      of all ranks in the order of the ranks. A message can be pickled, or sent as JSON.
+    * waits_for_device: leave it out; False raises TransferError.
+
+    To cancel a request, ``abort`` its transfer on any rank and from any thread. If the ranks are
+    already agreeing on its success, the abort has no effect, as after ``commit``.
+
+    Free pages only on the event "free", because a transfer's own ``pages_reusable`` covers one
+    rank. "free" waits for every event given as ``after``, so each must happen even if its request
+    fails.
     """
 
     def __init__(

@@ -125,10 +125,10 @@ class Transfer(Handled):
     calls that need the endpoint's thread raise TransferError.
 
     * room: the bootstrap room.
-    * is_counted: the engine gave an attempt number.
+    * is_counted: whether the engine gave ``admit`` an attempt number.
     * pair: (room, attempt), fixed by ``admit``. If ``admit`` got no attempt number and raced with a
-      message about the room, or with the room's expiry, the rank may count another attempt. Traces
-      and logs show the rank's.
+      message about the room, or with the room's expiry, the protocol may use a different attempt
+      number. Traces and logs show that number.
     * on_poll(transfer, poll): called for every poll state, in order. ``poll()`` may already return
       a later one.
     * on_pages_reusable(transfer): called exactly once, when ``pages_reusable`` is true. Free the
@@ -139,8 +139,8 @@ class Transfer(Handled):
 
     Callbacks run in the endpoint's thread and must not block. A coroutine runs as a task of the
     event loop in which ``admit`` was called. Pass callbacks to ``admit``, so that no event is
-    missed. Their exceptions are logged and counted in ``endpoint.callback_errors``, and fail no
-    request.
+    missed. An exception in a callback is logged and counted in ``endpoint.callback_errors``. It
+    fails no request.
     """
 
     _has_filler = False  # ``_given`` counts a page that is not the engine's
@@ -268,8 +268,8 @@ class Transfer(Handled):
     def pages_reusable(self) -> bool:
         """Return whether the request's pages may go to another request. Once true, it stays true.
 
-        The engine has called ``release``, no transfer can read or write the pages, and every
-        ``after`` has happened.
+        It needs three things: the engine has called ``release``, no transfer can read or write the
+        pages, and every event given as ``after`` has happened.
         """
         return self._is_left_to_device() and all(work.has_ended() for work in self._device)
 
@@ -303,11 +303,11 @@ class Transfer(Handled):
         return self.is_finished and self.has_returned_pages
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
-        """Block until the state is one of ``polls``, Failed or Success, or ``timeout_s`` has
-        passed.
+        """Block until the state is one of ``polls``, Failed or Success, and return the state.
 
-        Returns the current state, also on a timeout, so check the result; ``describe`` says what is
-        missing.
+        It also returns after ``timeout_s`` seconds, so check the result. ``describe`` then explains
+        what the transfer waits for.
+
         Raises TransferError in a callback, where it would deadlock.
         """
         self._client.refuse_own_thread("wait")

@@ -154,7 +154,10 @@ class FailingPeer(TypedDict):
 
 
 class Health(TypedDict):
-    """The result of ``Endpoint.health``: a dictionary that can be sent as JSON."""
+    """The result of ``Endpoint.health``: a dictionary that can be sent as JSON.
+
+    docs/monitoring.md describes the keys.
+    """
 
     ok: bool
     """A request can finish here."""

@@ -73,7 +73,7 @@ class AuxRow(NamedTuple):
 
     @property
     def pair(self) -> tuple[int, int]:
-        """The (room, attempt) that the row belongs to (``Committed.row_pair``)."""
+        """The (room, attempt) that the row belongs to."""
         return self.room, self.attempt
 
 
@@ -83,14 +83,16 @@ STAMP_DATA_BYTES: Final = STAMP_BYTES - _STAMP.size
 class Stamp(NamedTuple):
     """The engine's description of the weights that have computed a request's KV.
 
-    is_required: a decode that reads no stamps must not get the KV.
+    * data: 1 to 184 bytes, in a format of the engine's choice.
+    * is_required: fail the transfer if decode's layout has no ``stamped``, since that decode would
+      not check the stamp.
     """
 
     data: bytes
     is_required: bool = False
 
     def packed(self) -> bytes:
-        """The bytes behind the payload. Raises BadInput if they are more than ``STAMP_BYTES``."""
+        """Return the stamp as it is stored after the payload. Raises BadInput for a wrong size."""
         if not 0 < len(self.data) <= STAMP_DATA_BYTES:
             raise BadInput(f"a stamp has 1 to {STAMP_DATA_BYTES} bytes, not {len(self.data)}")
         return _STAMP.pack(len(self.data), zlib.crc32(self.data)) + self.data

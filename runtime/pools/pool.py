@@ -42,9 +42,12 @@ ALIGNMENT: Final = 64
 class KVPool:
     """All KV pages and aux rows of one rank. Create it with ``on_host``, ``on_cuda`` or ``adopt``.
 
-    layout: the layout, with the real offsets. kind: "host" or "cuda". Methods that take a layer and
-    a part count pages from 0 within that layer's group, and raise BadInput for a plane or page that
-    does not exist. The pool has no lock.
+    * layout: the layout, with the real offsets.
+    * kind: "host" or "cuda".
+
+    A *plane* is one tensor of the pool, such as the keys of one layer. Methods name it by a layer
+    and a part ("k", "v", "kv" or "latent"), and count pages from 0 within that layer's group. They
+    raise BadInput for a plane or page that does not exist. The pool has no lock.
     """
 
     def __init__(self, layout: Layout, regions: Sequence[Region]) -> None:

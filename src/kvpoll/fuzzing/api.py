@@ -90,23 +90,29 @@ def fuzz(
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
-    * backend: for vLLM, a connector's name or its ``--kv-transfer-config``, as text or a
-      dictionary. For SGLang, "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of
-      ``BackendConformance``. Or a subclass of ``Connector``, or a driver such as ``configured``
-      returns.
+    * backend: what to test; see the table.
     * budget_s: no run starts after this many seconds.
     * seed: selects the random cases.
-    * until: stop at the first finding or variant for which this returns true.
+    * until: stop at the first finding, or variant of a finding, for which this returns true.
     * progress: called with the report after each case, and once a second during a long step.
     * log: the file for the backend's output.
-    * cases: instead of the budget, run so many cases, and shrink all that they find.
+    * cases: instead of the budget, run this many cases, and shrink all that they find.
     * jobs: the number of processes that run cases.
     * known: a file of known findings, which are counted but not reported.
     * corpus: also mutate the cases that reach new branches, and keep them in this file. It is
       created if it is missing.
-    * coverage: false leaves the tested code without probes, and the report without branches.
-    * sweep: "first" plays the small cases before the random ones, and is the default without a
-      corpus. "only" plays all of them, or the first ``cases``, with no budget. "skip" plays none.
+    * coverage: False turns off the measurement of branch coverage.
+    * sweep: when to run the sweep, a fixed list of small cases. "first" runs it before the random
+      cases, and is the default without a corpus. "only" runs nothing else and ignores ``budget_s``;
+      ``cases`` can limit it. "skip" leaves it out.
+
+    | To test | ``backend`` |
+    |---|---|
+    | A vLLM connector | Its name, or its ``--kv-transfer-config`` as text or a dictionary |
+    | A vLLM connector that you have declared | A subclass of ``Connector`` |
+    | A bundled SGLang backend | "mooncake", "nixl" or "kvpoll" |
+    | Your own SGLang backend | A ``BackendClasses``, or a subclass of ``BackendConformance`` |
+    | Your own flags or engine | A driver, such as ``configured`` returns |
 
     Ctrl-C ends the search and returns its report, with the violations that were not shrunk yet.
     Raises BadInput if the backend cannot be imported, if it transfers no KV, or if no case has run.
@@ -167,8 +173,8 @@ def replay(
     """Run one case once. The result is true if its faults fired, and all invariants held.
 
     * backend, log: as for ``fuzz``.
-    * case: a ``Case``, or the path of a saved finding. One that was found without schedulers runs
-      without them.
+    * case: a ``Case``, or the path of a saved finding. A finding that was made without SGLang's
+      schedulers is replayed without them.
     * real_time: use the real clock and the real transfer library.
 
     Raises BadInput if the file is invalid or the backend cannot be imported.

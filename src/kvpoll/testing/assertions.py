@@ -37,14 +37,20 @@ def assert_holds(
     Raises InvariantViolated if an invariant broke. A failing run is first shrunk for up to
     ``shrink_s`` seconds. An interrupted run raises KeyboardInterrupt.
 
-    Raises AssertionError if there is no verdict: the search is incomplete, there was no request, or
-    a fault, row, hook or invariant of yours never took effect. Given several runs, such as those of
-    many seeds, it is enough that this took effect in one. So it is for the examples of a Hypothesis
-    test, and for the runs of one scenario to which a pytest test gives a ``seed``. There, the error
-    comes at the end of the test.
+    Raises AssertionError if the check has no verdict, which happens in these cases:
 
-    With ``require_checked``, anything else that is ``untested`` is an AssertionError too. Without,
-    it is an ``UncheckedWarning``, except for a drawn fault that missed.
+    * The search is incomplete.
+    * There was no request.
+    * Something that you added never took effect. That is a fault, a table row of a defect, a hook
+      or an invariant.
+
+    Among several runs, what you added needs to take effect in only one. Runs count together if you
+    pass them in one call, such as a list with many seeds. The examples of a Hypothesis test count
+    together too. So do the runs of one scenario in a pytest test that gives each a ``seed``; their
+    error comes at the end of the test.
+
+    Anything else in ``result.untested`` is an ``UncheckedWarning``, except for a randomly drawn
+    fault that missed. With ``require_checked``, all of ``untested`` is an AssertionError.
     """
     __tracebackhide__ = True
     results = [result] if isinstance(result, sim.RunResult | sim.ExploreResult) else result

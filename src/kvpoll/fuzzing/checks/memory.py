@@ -63,7 +63,14 @@ class Write(NamedTuple):
 
 
 class Memory:
-    """The pools of all ranks of a cluster. posts: the number of transfers that have touched one."""
+    """Checks what each transfer writes to the ranks' pools, and what each forward pass reads.
+
+    In place of real KV, the pools hold *tags*: integers that identify a token and its position. A
+    pass that reads another tag than it expects has got wrong KV. A ``Job`` is one request of the
+    case.
+
+    * posts: the number of transfers that have touched a pool.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -82,9 +89,10 @@ class Memory:
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
         """Register a pool of the calling process, such as "kv" or "aux".
 
-        holders: returns the jobs that have a page, or None if it is free. It may be called outside
-            that process.
-        buffers: (address, bytes between pages, pages), not overlapping.
+        * holders: takes a page number, and returns the jobs that hold the page, or None if it is
+          free. It may be called outside that process.
+        * buffers: the pool's memory, each as (address, bytes between pages, number of pages). They
+          must not overlap.
         """
         self._holders[current(), pool] = holders
         for buffer in buffers:
@@ -104,12 +112,13 @@ class Memory:
         return tags.prompt(job)
 
     def attend(self, job: Job, words: Words, pages: Sequence[int], begin: int, end: int) -> int:
-        """Be a whole forward pass over the positions ``begin`` to ``end``. Returns the next token.
+        """Stand in for a forward pass over positions ``begin`` to ``end``, and return the next
+        token.
 
-        It writes the KV of those positions, and checks that of all before them.
+        It writes the KV of those positions, and checks the KV of all earlier ones.
 
         * words: a NumPy view of the pool, int64 [page, token, ...].
-        * pages: those of the request, in order.
+        * pages: the request's pages, in order.
         """
         self.forward(job, begin)
         self._cluster.is_active = True
@@ -146,9 +155,10 @@ class Memory:
         return self._first_computed.get((side, job.number), job.request.tokens)
 
     def check(self, job: Job, what: str, found: Words, expected: Words) -> None:
-        """Compare the tags that a pass reads with the right ones, which broadcast to them.
+        """Report a violation if the tags that a pass has read differ from the expected ones.
 
-        * what: names them in a violation, such as "KV".
+        * what: what was read, for the message, such as "KV".
+        * expected: must broadcast to the shape of ``found``.
         """
         is_wrong = found != expected
         if is_wrong.any():
@@ -227,9 +237,10 @@ class Memory:
         return write
 
     def spoil(self, write: Write, ranges: Ranges) -> None:
-        """Overwrite what these ranges have just copied from free pages.
+        """Corrupt the bytes that these ranges have just copied from free pages.
 
-        Another request could have used those pages. This way, a case shows the bug without one.
+        Another request could have overwritten those pages. This shows the bug even if the case has
+        no such request.
         """
         for page in self._source_pages(write.source, ranges):
             if page.pool != "aux" and self._is_free(write.source, page):

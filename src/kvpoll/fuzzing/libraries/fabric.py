@@ -60,12 +60,12 @@ class Armed:
 
 
 class Port:
-    """One agent's end of the fuzzer's network, on which a transfer library's stand-in is built.
+    """Connects a stand-in for a transfer library to the fuzzer's network.
 
-    Create it in the process of its rank. Its transfers get the faults of the case, and are checked
-    against the pools.
+    Create one for each agent (an instance of the library), in the process of its rank. The fuzzer
+    injects the case's faults into its transfers, and checks which pages they touch.
 
-    * name: by which peers ``find`` it; by default a new one.
+    * name: the name that peers pass to ``find``; by default a new one.
     * is_cache: it moves KV between an engine and a cache. It may then read pages that are free but
       not yet reused.
     * regions: the lengths of its registered memory, by address.
@@ -124,10 +124,10 @@ class Port:
 
 
 class Transfer:
-    """A posted transfer.
+    """A transfer that ``Port.write`` or ``Port.read`` has started.
 
-    * is_ok: what the library has reported; None until then.
-    * changed: notified when it has.
+    * is_ok: the outcome that the library reports, or None until there is one.
+    * changed: a signal that is notified when ``is_ok`` is set.
     * landed: how many of its rows have been written.
     * was_refused: the call that posted it has failed.
     * is_ordered: the engine is waiting for it, so nothing that the engine does can overtake it.
@@ -175,12 +175,12 @@ class Transfer:
         return self.is_ok
 
     def leave_source(self) -> None:
-        """Take the bytes now, as a socket's buffer does."""
+        """Copy the source bytes now, as a socket's buffer does, instead of when they land."""
         if not self._buffered:
             self._buffered = [ctypes.string_at(address, size) for address, _, size in self.ranges]
 
     def land(self, share: float = 1.0) -> None:
-        """Write this share of the ranges, and report the outcome unless one has been reported."""
+        """Write the first ``share`` (0 to 1) of the rows, and report the outcome if none was."""
         is_reachable = self.target.is_open and (self.source.is_open or not self.is_read)
         if not is_reachable:
             share = 0.0
@@ -213,7 +213,7 @@ class Transfer:
         memory.settled(self.write, is_complete)
 
     def report(self, is_ok: bool) -> None:
-        """Tell the caller the outcome, once."""
+        """Set ``is_ok``, and wake the threads that wait for it. A second call has no effect."""
         if self.is_ok is None:
             self.is_ok = is_ok
             self.changed.notify()

@@ -64,14 +64,17 @@ class _Waiting(NamedTuple):
 
 
 class EngineCluster(Cluster):
-    """An engine's real schedulers, allocators and connectors, in the processes of a ``Kernel``.
+    """The base of drivers that run an engine's real schedulers, allocators and connectors.
 
-    ``make`` returns a rank's loop, which calls ``await_turn`` before each step. The cluster is
-    started once for many cases, so ``make`` may read only the ``deployment`` of its case.
+    Each rank is a virtual process. ``start`` returns the rank's loop, which calls ``await_turn``
+    before each step. A *turn* gives one step to each scheduler that has work.
+
+    The cluster is started once for many cases, so ``start`` may read only the ``deployment`` of its
+    case.
 
     * warm_up: cases that run before any fork, so that lazy imports and caches are shared.
-    * batch: how many random cases use one start of two ranks.
-    * has_limits: it sets ``token_limit``, so a pool may be smaller than a request.
+    * batch: how many random cases share one start of a cluster with two ranks.
+    * has_limits: the driver sets ``token_limit``, so a pool may be smaller than a request.
     * traced: the modules and packages whose branches are counted, besides the driver's own.
     """
 
@@ -235,7 +238,7 @@ class EngineCluster(Cluster):
         return stalls.waits_in(self.kernel[name].main)
 
     def holds_anything(self) -> bool:
-        """Whether a survey would find something now."""
+        """Return whether any pool, queue or table in ``held`` is not empty."""
         return any(any(tables.values()) for tables in self.held().values())
 
     def survey(self) -> None:

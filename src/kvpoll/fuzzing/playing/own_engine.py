@@ -39,16 +39,17 @@ class Server(Protocol):
 
 
 class OwnEngine(EngineCluster):
-    """Derive from this and define ``create``, then give the class to ``fuzz``.
+    """The driver for an engine of your own, with one rank on each side.
 
-    Threads, clocks, sockets and ZeroMQ are virtual, and NIXL and Mooncake are stand-ins. Class
-    attributes:
+    Derive from it and define ``create``, then give the class to ``fuzz``. Threads, clocks, sockets
+    and ZeroMQ are virtual, and NIXL and Mooncake are stand-ins. You may set these class attributes:
 
     * libraries: further stand-ins, as for ``Connector``. Import the code that uses them in
       ``prepare``.
     * is_prefill_first: decode gets a request when prefill has answered it; by default both get it
       at once.
-    * options: groups of names. A case has at most one of each in ``case.setup.options``.
+    * options: groups of option names. A case picks at most one name of each group, and lists them
+      in ``case.setup.options``.
     """
 
     targets: ClassVar[tuple[str, ...]] = SIDES
@@ -87,7 +88,7 @@ class OwnEngine(EngineCluster):
             rank.inbox.append(partial(rank.cancel, job))
 
     def command(self, side: str, kind: str, begins: bool) -> None:
-        """No command is among its ``faults``."""
+        """No-op: the cases of an ``OwnEngine`` contain no engine commands."""
 
     def forget(self, side: str) -> None:
         super().forget(side)

@@ -24,15 +24,18 @@ HOST: Final = "127.0.0.1"
 
 @dataclass(frozen=True)
 class Site:
-    """Where one engine of a case runs.
+    """Describes one engine of a case, so that a declaration can configure it.
 
     * side: "prefill" or "decode". An engine that runs alone is "decode".
     * engine_id: as in vLLM, a restart changes it unless the configuration has one.
-    * host, port: the engine has a hundred ports from this one. ``kv_port`` is 40 or more above it.
-    * tp, pp: its parallel sizes. options: those of the case.
-    * timeout_s: the longest timeout that does not look like a hang.
-    * pages, page_bytes: its pool, in pages of 16 tokens; the KV of one, on all its ranks together.
-    * folder: shared by all engines. No case sees the files of another.
+    * host, port: the engine's address, and the first of its 100 ports. ``kv_port`` is at least 40
+      above ``port``.
+    * tp, pp: its parallel sizes.
+    * options: the names of the options that are on in this case.
+    * timeout_s: the longest timeout that the fuzzer does not mistake for a hang.
+    * pages: the size of its pool, in pages of 16 tokens.
+    * page_bytes: the KV of one page, summed over all of the engine's ranks.
+    * folder: a folder that all engines of the case share. No case sees the files of another.
     * dp_rank: its DP rank. As in vLLM, all DP ranks are configured with the same ports.
     """
 
@@ -52,10 +55,10 @@ class Site:
 
 @dataclass(frozen=True)
 class Call:
-    """A client's call in the proxy, with the engines that it has chosen.
+    """A client's request as the proxy sees it, with the engines that were chosen for it.
 
-    * id: unique. An entry of a connector's table that contains it counts as a leak once the call
-      has ended.
+    * id: a unique id. If an entry of a connector's table still contains it after the request has
+      ended, that counts as a leak.
     * prompt: the token ids.
     * salt: its ``cache_salt``.
     * t: when it arrived, in seconds.
@@ -70,9 +73,10 @@ class Call:
 
 
 class Proxy:
-    """Chooses the ``kv_transfer_params`` of both legs. This one gives decode prefill's answer.
+    """Chooses the ``kv_transfer_params`` of a request's prefill leg and decode leg.
 
-    Each case has its own instance. Set ``is_concurrent`` if both legs are sent at once.
+    This base class passes the parameters in prefill's response on to decode. Each case has its own
+    instance. Set ``is_concurrent`` if both legs are sent at once.
     """
 
     is_concurrent: ClassVar[bool] = False
@@ -110,30 +114,45 @@ class Proxy:
 class Connector:
     """Declares how a vLLM connector is deployed.
 
-    Give a subclass to ``fuzz``, or name it as ``FILE.py:CLASS``.
+    Give a subclass to ``fuzz``, or name it as ``FILE.py:CLASS``. The fuzzer makes an instance for
+    each side. Its ``given`` is the configuration as the user gave it, and its ``extra`` is the
+    ``kv_connector_extra_config`` in that.
+
+    The connector:
 
     * config: its ``--kv-transfer-config``.
     * proxy: a subclass of ``Proxy``.
-    * libraries: by module name, a stand-in: a module, or a dictionary of its members. See ``Port``.
-    * options: groups, of which a case has at most one option each, with what the option adds to
-      ``kv_connector_extra_config``. An option whose keys the configuration has is not varied.
+    * libraries: stand-ins for the libraries that it imports, by module name. Each is a module, or a
+      dictionary of its members. See ``Port``.
+    * lacks: set it to a reason if the fuzzer cannot run the connector. A search then ends with that
+      reason.
+
+    What the cases vary:
+
+    * options: ``{group: {option: settings}}``. A case picks at most one option of each group, and
+      adds its settings to ``kv_connector_extra_config``. An option is not varied if the
+      configuration already has its keys.
     * required: options of the engine that are always on, such as "prefix_cache".
-    * fields: by name, request fields that some generated requests get.
-    * pipelines: prefill, or an engine that runs alone, may have several stages.
-    * decode_pipelines, data_parallel, context_parallel: it may also run with these.
-    * lags: the device may run behind the host. Set it if the connector reads and writes KV only
-      through a stand-in, because torch's own operations happen at once.
-    * needs_cuda: ``torch.cuda.is_available`` is true for its packages. The KV cache stays on the
-      CPU.
+    * fields: ``{name: request fields}``. Some generated requests get these fields.
+    * pipelines: prefill, or an engine that runs alone, may have several pipeline stages.
+    * decode_pipelines: decode may have several pipeline stages too.
+    * data_parallel, context_parallel: cases may use DP or CP.
+
+    The device:
+
+    * lags: forward passes may run behind the host, as on a GPU. Set it only if the connector reads
+      and writes KV through a stand-in alone, because torch's own operations happen at once.
+    * needs_cuda: makes ``torch.cuda.is_available`` true for the connector's packages. The KV cache
+      stays on the CPU.
+
+    Isolation of cases and processes:
+
     * paths: absolute folders that it writes to and that its configuration does not name. Each case
       gets its own.
-    * private_packages: those besides the connector's own of whose state each process needs a copy.
-    * shared_modules: modules in these packages that all processes share, such as a stand-in for a
+    * private_packages: packages whose state must be copied for each process, besides the
+      connector's own package.
+    * shared_modules: modules in those packages that all processes share, such as a stand-in for a
       server.
-    * lacks: why the fuzzer cannot run it. A search then ends with this reason.
-
-    An instance is made for each side. Its ``given`` is the configuration as the user gave it, and
-    ``extra`` is the ``kv_connector_extra_config`` in that.
     """
 
     config: ClassVar[Config] = {}
@@ -174,8 +193,10 @@ class Connector:
     def leg_timeout_s(self, config: Config, site: Site) -> float:
         """Return how long an engine waits for a late leg. A failure before that is a finding.
 
-        config: the engine's, after ``configure``. The default is the shortest timeout, lease or
-        time to live in its extra part, and at most ``site.timeout_s``.
+        * config: the engine's configuration, after ``configure``.
+
+        The default is the shortest timeout, KV lease or time to live in its
+        ``kv_connector_extra_config``, and at most ``site.timeout_s``.
         """
         return min([site.timeout_s, *_timeouts_in(config[EXTRA])])
 
@@ -198,11 +219,11 @@ class PlainProxy(Proxy):
 class Cache(Connector):
     """Declares a connector that stores KV and loads it for later requests.
 
-    Its cases repeat prompts, evict them and reset the cache. Without a transfer connector beside
-    it, it runs in one engine.
+    Its cases repeat prompts, evict them and reset the cache. Unless it is combined with a transfer
+    connector, it runs in a single engine.
 
-    * is_shared: engines can load what others have stored, so it also runs in two.
-    * can_fail: its transfers go through a stand-in that can fail, and not only be slow.
+    * is_shared: an engine can load what another has stored, so cases also use two engines.
+    * can_fail: its transfers go through a stand-in that can fail. Otherwise they can only be slow.
     """
 
     proxy: type[Proxy] = PlainProxy
@@ -210,9 +231,11 @@ class Cache(Connector):
     can_fail = False
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
-        """Return how many tokens an idle cache must load of a new prompt that was just served.
+        """Return the fewest tokens that an idle cache must load when a new prompt is repeated.
 
-        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. The
-        default, 0, demands no hit, because a correct cache may store lazily or only load.
+        * tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``.
+
+        The default is 0, which demands no hit, because a correct cache may store lazily or only
+        load.
         """
         return 0
