@@ -141,6 +141,9 @@ def test_a_rank_that_outlives_its_neighbour_is_no_successor(tmp_path):
     killed = Recorded(
         tmp_path, "prefill", SglangEvents("p:2", "sender"), server="p", position="tp1"
     )
+    story.answer(1.0, 9)
+    killed.at(1.0).opened(9, BOOTSTRAPPING, 9, "r9", "")
+    killed.at(1.1).stored(9, POLL_NUMBERS["Success"], None)
     killed.at(3.0)
     story.prefill.at(6.0).opened(1, BOOTSTRAPPING, 1, "r", "")
     story.decode.at(6.0).opened(1, POLL_NUMBERS["WaitingForInput"], 1, "r", "p:0")
