@@ -363,19 +363,21 @@ def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes
     assert (waiting.poll(), taken.poll()) == (0, 4) and DIFFERS in str(waiting.cause)
 
 
+@pytest.mark.parametrize(("written", "requests_max"), [("all", 1), ("row", 50)])
 def test_a_thread_that_a_custom_loader_has_left_cannot_write_unnoticed(
-    model: Path, tmp_path: Path
+    model: Path, tmp_path: Path, written: str, requests_max: int
 ) -> None:
     loader = "engines.sglang.injected.late_writer.start"
     arguments = {"prefill": [*ADMIN_KEY, "--custom-weight-loader", loader]}
-    signal = tmp_path / "signal"
+    signal = tmp_path / written
     with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
         signals = dict.fromkeys([str(signal), str(tmp_path / "never")], torch.ones(1))
         from_tensors(pair.prefill, signals, load_format=loader)
         from_disk(pair.prefill, model)
         assert outcome(pair, model) == "right"
         have_written(signal)
-        assert "prefill has unknown weights" in outcome(pair, model)
+        outcomes = (outcome(pair, model) for _ in range(requests_max))
+        assert any("prefill has unknown weights" in each for each in outcomes)
         from_disk(pair.prefill, model)
         assert outcome(pair, model) == "right"
 

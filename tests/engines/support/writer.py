@@ -6,11 +6,15 @@ from support.waiting import until
 
 
 def write_on_signal(model, signal):
-    """In the worker: change the embeddings once this file exists, and then delete the file."""
+    """In the worker: change the embeddings once this file exists, and then delete the file.
+
+    If the file's name is "row", only the row of one token changes.
+    """
+    rows = slice(3, 4) if signal.name == "row" else slice(None)
 
     def write():
         until(signal.exists, limit_s=600)
-        model.model.embed_tokens.weight.data.neg_()
+        model.model.embed_tokens.weight.data[rows].neg_()
         signal.unlink()
 
     threading.Thread(target=write, daemon=True).start()

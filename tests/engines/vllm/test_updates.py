@@ -216,6 +216,17 @@ def test_a_direct_write_is_noticed_beside_a_load_and_from_a_thread(
     assert is_served(pair)
 
 
+@pytest.mark.ci
+def test_one_row_that_a_thread_writes_is_noticed(pair: VLLMPair, tmp_path: Path) -> None:
+    rpc(pair.prefill, "start_writer", signal=str(tmp_path / "row"))
+    assert all(is_served(pair) for _ in range(COUNT))
+    have_written(tmp_path / "row")
+    with pytest.raises(Refused):
+        for _ in range(50):
+            is_served(pair)
+    assert "prefill has unknown weights" in refusal(pair)
+
+
 def test_an_rpc_that_changes_nothing_and_sleep_at_level_1_keep_the_match(pair: VLLMPair) -> None:
     rpc(pair.prefill, "get_model_inspection")
     post(pair.prefill, "sleep?level=1")

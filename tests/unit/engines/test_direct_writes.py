@@ -1,6 +1,8 @@
 """Code that writes parameters without ``load_weights`` is noticed, and nothing else is blamed."""
 
+import math
 import weakref
+from unittest import mock
 
 import pytest
 
@@ -9,7 +11,7 @@ pytest.importorskip("torch")
 import torch
 
 from kvpoll.engines.weights import direct_writes
-from kvpoll.engines.weights.direct_writes import Audit, Probe
+from kvpoll.engines.weights.direct_writes import Audit, Probe, Sweep
 from kvpoll.engines.weights.stamps import Weights
 from kvpoll.engines.weights.tensors import Loaded
 
@@ -47,8 +49,9 @@ class Model(torch.nn.Module):
     def load(self, *names, number=2):
         self.load_weights((name, values(name, number)) for name in names)
 
-    def write(self, name):
-        self.get_parameter(name).data[4, 5] += 1
+    def write(self, name, row=4):
+        """Change one value. The probe's piece is in row 4."""
+        self.get_parameter(name).data[row, 5] += 1
 
     def repack(self, name):
         self.get_parameter(name).data = self.get_parameter(name).data.view(4, 128) + 1
@@ -84,8 +87,12 @@ def test_an_audit_tells_loads_and_packing_from_direct_writes(steps, is_direct):
 @pytest.fixture
 def probed(monkeypatch):
     monkeypatch.setattr(direct_writes, "PROBE_INTERVAL_S", 0)
-    model = Model()
-    model.weights.probe = Probe(model, model.weights.loaded, lambda: model.is_resident)
+    return with_probe(Model())
+
+
+def with_probe(model, moves_experts=False):
+    loaded = model.weights.loaded
+    model.weights.probe = Probe(model, loaded, lambda: model.is_resident, moves_experts)
     return model
 
 
@@ -123,11 +130,91 @@ def test_an_update_neither_counts_as_a_direct_write_nor_hides_one(probed):
     assert "kvpoll cannot compare" in problem(probed, decode)
 
 
-def test_a_probe_leaves_moved_experts_and_released_memory_alone(probed):
-    probed.write(EXPERTS)
-    probed.is_resident = False
-    probed.write(QUERY)
-    assert not problem(probed, Model())
+def problems_of_one_sweep(prefill):
+    """Each transfer reads at least one block, and each parameter here is one."""
+    decode = Model()
+    return "".join(problem(prefill, decode) for _ in prefill.parameters())
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_one_value_that_no_piece_has_is_noticed_within_a_sweep(probed, name):
+    assert not problems_of_one_sweep(probed)
+    probed.write(name, row=0)
+    assert "prefill has unknown weights" in problems_of_one_sweep(probed)
+
+
+@pytest.mark.parametrize("row", [0, 511, 512, 1999])
+def test_a_sweep_covers_every_block_and_stops_at_its_limit(row):
+    model = torch.nn.Embedding(2000, 1018)
+    sweep = Sweep(model, ["weight"])
+    model.weight.data[row, -1] += 1
+    found = [sweep.has_found_write(limit_s=0) for _ in range(4)]
+    assert found == [block == row // 512 for block in range(4)]
+
+
+def test_a_parameter_that_is_replaced_or_removed_is_noticed():
+    model = torch.nn.Linear(4, 4)
+    sweep = Sweep(model, ["weight", "bias"])
+    model.bias = torch.nn.Parameter(model.bias.clone())
+    assert not sweep.has_found_write(math.inf)
+    model.bias = torch.nn.Parameter(model.bias + 1)
+    assert sweep.has_found_write(math.inf)
+    model.bias = None
+    assert sweep.has_found_write(math.inf)
+
+
+def test_an_update_does_not_hide_a_write_that_the_sweep_has_not_reached(probed):
+    decode = Model()
+    probed.write(EMBEDDINGS, row=0)
+    for model in (probed, decode):
+        with model.weights.update():
+            model.load(QUERY)
+    assert "kvpoll cannot compare" in problem(probed, decode)
+
+
+def test_a_version_covers_a_write_that_the_sweep_has_not_reached(probed):
+    decode = Model()
+    probed.write(EMBEDDINGS, row=0)
+    for model in (probed, decode):
+        model.weights.named("v2")
+    assert not any(problem(probed, decode) for _ in NAMES)
+
+
+def test_the_calls_of_one_update_do_not_each_read_the_model(monkeypatch):
+    monkeypatch.setattr(direct_writes, "PROBE_INTERVAL_S", 0)
+    monkeypatch.setattr(direct_writes, "SWEEP_SPACING", 1e9)
+    model = with_probe(Model())
+    with mock.patch.object(direct_writes, "Sweep", wraps=Sweep) as started:
+        for name in NAMES:
+            with model.weights.update():
+                model.load(name, number=1)
+        assert started.call_count == 0
+        assert not problems_of_one_sweep(model)
+        assert started.call_count == 1
+    model.write(EXPERTS)
+    assert "prefill has unknown weights" in problems_of_one_sweep(model)
+
+
+def test_a_probe_leaves_alone_what_the_engine_writes(monkeypatch):
+    monkeypatch.setattr(direct_writes, "PROBE_INTERVAL_S", 0)
+    model = Model()
+    slot = torch.zeros(12, 64)
+    written = {
+        "scale": torch.ones(1),
+        "locks": torch.zeros(8, dtype=torch.int32),
+        "gathered": slot[:8],
+        "gathered_next": slot[4:],
+    }
+    for name, tensor in written.items():
+        setattr(model, name, torch.nn.Parameter(tensor, requires_grad=False))
+    with_probe(model, moves_experts=True)
+    model.write(EXPERTS)
+    for tensor in written.values():
+        tensor += 1
+    assert not problems_of_one_sweep(model)
+    model.is_resident = False
+    model.write(QUERY)
+    assert not problems_of_one_sweep(model)
 
 
 def test_a_probe_holds_no_parameter_that_an_update_replaces(probed):

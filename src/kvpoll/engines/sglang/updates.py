@@ -105,6 +105,12 @@ def _take_adapter_tensor(
     return take(adapter, name, tensor, *args, **kwargs)
 
 
+def _moves_experts(server_args: ServerArgs) -> bool:
+    """Return whether SGLang rewrites the experts' parameters while it serves."""
+    is_paged = getattr(server_args, "enable_paged_experts", False)
+    return bool(server_args.enable_eplb or is_paged or server_args.dwdp_size > 1)
+
+
 class Updates:
     """Follows the weight updates of one scheduler.
 
@@ -143,7 +149,9 @@ class Updates:
         model, loaded = served(is_draft=False)
         has_plugins = direct_writes.has_plugins_of_others("sglang.srt.plugins")
         if model is not None and (has_plugins or server_args.custom_weight_loader):
-            self._weights.probe = direct_writes.Probe(model, loaded, is_resident)
+            self._weights.probe = direct_writes.Probe(
+                model, loaded, is_resident, moves_experts=_moves_experts(server_args)
+            )
 
     def set_version(self, version: str | None) -> None:
         """Record SGLang's ``weight_version`` as the version of the current weights."""

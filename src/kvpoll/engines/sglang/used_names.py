@@ -73,13 +73,14 @@ USES: Final[dict[str, list[Use]]] = {
             "disaggregation_mode disaggregation_transfer_backend disaggregation_bootstrap_port "
             "disaggregation_ib_device disaggregation_decode_enable_radix_cache",
         ),
-        Use("srt.arg_groups.fields.exec_:ExecMoe", "elastic_ep_backend"),
+        Use("srt.arg_groups.fields.exec_:ExecMoe", "elastic_ep_backend enable_eplb"),
+        Use("srt.arg_groups.fields.exec_:ExecMoe", "enable_paged_experts", since="0.5.23"),
         Use("srt.arg_groups.fields.lora:Lora", "enable_lora lora_paths"),
         Use("srt.arg_groups.fields.model:Model", "custom_weight_loader download_dir load_format"),
         Use("srt.arg_groups.fields.observability:Observability", "enable_metrics"),
         Use(
             "srt.arg_groups.fields.parallel:Parallel",
-            "nnodes node_rank dist_init_addr load_balance_method",
+            "nnodes node_rank dist_init_addr load_balance_method dwdp_size",
         ),
         Use("srt.arg_groups.fields.serving:Serving", "port weight_version tokenizer_worker_num"),
         Use(

@@ -262,7 +262,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("config.model:ModelConfig", "is_moe"),
         Use(
             "config.parallel:ParallelConfig",
-            "enable_elastic_ep enable_ep_weight_filter enable_expert_parallel",
+            "enable_elastic_ep enable_eplb enable_ep_weight_filter enable_expert_parallel",
         ),
         Use("distributed.parallel_state", "get_ep_group"),
         Use("lora.layers.base_linear:BaseLinearLayerWithLoRA", "base_layer"),

@@ -7,7 +7,7 @@
 * Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A direct
   write on any rank makes the weights unknown.
 * A thread or another process: after such an RPC, and with a worker class or plugin of the
-  operator's, transfers check a piece of each matrix.
+  operator's, transfers check a piece of each matrix, and all values in turn.
 * Sleep at level 2: the weights are unknown until they are loaded again.
 * A new weight version: the engine core passes it on to the workers.
 * Loading a LoRA adapter: its files are sampled, and count if they stay the same during the load.
@@ -330,7 +330,10 @@ class Updates:
             self.weights.restart_probe()
         elif model is not None:
             self.weights.probe = direct_writes.Probe(
-                model, self.weights.loaded, lambda: not self._is_asleep
+                model,
+                self.weights.loaded,
+                is_resident=lambda: not self._is_asleep,
+                moves_experts=self._config.parallel_config.enable_eplb,
             )
 
     def named(self, version: str) -> None:

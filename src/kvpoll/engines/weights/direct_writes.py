@@ -5,14 +5,16 @@ process can write through shared memory. So the values are read again.
 
 * ``Audit`` sums every parameter around one call of unknown code.
 * ``Probe`` covers the time between such calls, in which a thread or another process may write. It
-  is read for transfers, so it has only a piece of each matrix.
+  is read for transfers, so each reading has only a piece of each matrix, which shows a whole
+  update at once, and the next blocks of a ``Sweep``, which in time shows a change of any value.
 """
 
 from __future__ import annotations
 
+import math
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
 from importlib.metadata import entry_points
 from typing import Final, NamedTuple
 
@@ -28,6 +30,17 @@ PIECE_BYTES: Final = 1024
 
 PROBE_INTERVAL_S: Final = 0.02
 """Transfers within this time share one reading of the probe."""
+
+SWEEP_SHARE: Final = 0.01
+"""A reading sweeps for this share of the time since the last one."""
+
+SWEEP_MAX_S: Final = 0.002
+"""A reading begins no further block after this time, because a transfer waits for it."""
+
+SWEEP_SPACING: Final = 20
+"""One update can be thousands of calls, so a call starts a new sweep only if this many times the
+cost of the last start have passed. Otherwise the next transfer starts it.
+"""
 
 
 class _Summed(NamedTuple):
@@ -123,6 +136,48 @@ class Audit:
         return self._model.get_submodule(owner), attribute
 
 
+class _Block(NamedTuple):
+    """Names some rows of a parameter, in its memory order."""
+
+    name: str
+    first_row: int
+    end_row: int
+
+
+class Sweep:
+    """Holds a checksum of every block of some parameters, and compares the blocks in turn."""
+
+    def __init__(self, model: torch.nn.Module, names: Iterable[str]) -> None:
+        self._model = model
+        self._expected = {
+            block: self._checksum(block)
+            for name in names
+            for block in _blocks_of(name, model.get_parameter(name))
+        }
+        self._turns = deque(self._expected)
+
+    def has_found_write(self, limit_s: float) -> bool:
+        """Compare the next blocks: at least one, and each at most once."""
+        until_s = time.monotonic() + limit_s
+        for _ in self._expected:
+            block = self._turns[0]
+            self._turns.rotate(-1)
+            if self._checksum(block) != self._expected[block]:
+                return True
+            if time.monotonic() >= until_s:
+                break
+        return False
+
+    def _checksum(self, block: _Block) -> bytes:
+        """Look the parameter up by name, since a writer may have replaced or removed it."""
+        try:
+            parameter = self._model.get_parameter(block.name)
+        except AttributeError:
+            return b""
+        rows = _in_memory_order(parameter)[block.first_row : block.end_row]
+        return checksums.of_tensor(rows, parameter.dtype)
+
+
 class _Reading(NamedTuple):
     """Holds a probe's matrices and pieces, and their state at one value of ``Record.calls``."""
 
@@ -134,19 +189,27 @@ class _Reading(NamedTuple):
 
 
 class Probe:
-    """Tells whether a piece of any matrix has changed since the last reading, without a load.
+    """Tells whether the parameters have changed without a load.
 
-    is_resident: returns False while the engine has given up the memory of the weights.
+    * is_resident: returns False while the engine has given up the memory of the weights.
+    * moves_experts: the engine copies experts between ranks or from the host while it serves.
     """
 
     def __init__(
-        self, model: torch.nn.Module, loaded: Record, is_resident: Callable[[], bool]
+        self,
+        model: torch.nn.Module,
+        loaded: Record,
+        is_resident: Callable[[], bool],
+        moves_experts: bool,
     ) -> None:
         self._model = model
         self._loaded = loaded
         self._is_resident = is_resident
+        self._moves_experts = moves_experts
         self._reading: _Reading | None = None
         self._read_at_s = 0.0
+        self._sweep: Sweep | None = None
+        self._next_sweep_at_s = 0.0
         first = next(model.parameters(), torch.empty(0))
         self._device = first.device
         self._stream = SideStream(first)
@@ -156,8 +219,11 @@ class Probe:
         """Return whether a transfer should read the probe again."""
         return time.monotonic() - self._read_at_s >= PROBE_INTERVAL_S
 
-    def has_found_write(self) -> bool:
-        """Compare the values with the last reading. After a load, start again instead."""
+    def has_found_write(self, reads_all: bool) -> bool:
+        """Compare the values with the last reading. After a load, start again instead.
+
+        reads_all: finish the sweep. A transfer cannot wait for that.
+        """
         reading = self._reading
         if not self._is_resident():
             return False
@@ -167,7 +233,15 @@ class Probe:
         pieces = reading.pieces
         if reading.addresses != [matrix.data_ptr() for matrix in reading.matrices]:
             pieces = list(map(_piece, reading.matrices))
-        return self._read(pieces) != reading.values
+        share_s = min(SWEEP_SHARE * (time.monotonic() - self._read_at_s), SWEEP_MAX_S)
+        if self._read(pieces) != reading.values:
+            return True
+        if self._sweep is None:
+            if not reads_all:
+                self._start_sweep()
+            return False
+        with self._stream.until_done():
+            return self._sweep.has_found_write(math.inf if reads_all else share_s)
 
     def restart(self) -> None:
         """Accept the present values."""
@@ -176,7 +250,11 @@ class Probe:
             return
         if self._device.type == "cuda":
             torch.cuda.synchronize(self._device)  # An update's copies may still be queued.
-        matrices = self._matrices()
+        matrices = [
+            parameter
+            for name, parameter in self._constant_parameters().items()
+            if parameter.ndim == 2 and not _is_expert(name)
+        ]
         pieces = list(map(_piece, matrices))
         self._reading = _Reading(
             calls=self._loaded.calls,
@@ -185,23 +263,34 @@ class Probe:
             pieces=pieces,
             values=self._read(pieces),
         )
+        if time.monotonic() >= self._next_sweep_at_s:
+            self._start_sweep()
 
     def stop(self) -> None:
         """Forget the reading, which would keep in memory the parameters that an update replaces."""
         self._reading = None
+        self._sweep = None
 
-    def _matrices(self) -> list[torch.Tensor]:
-        """Return the matrices that the engine never writes while it serves.
+    def _start_sweep(self) -> None:
+        begun_s = time.monotonic()
+        with self._stream.until_done():
+            self._sweep = Sweep(self._model, self._constant_parameters())
+        self._next_sweep_at_s = begun_s + SWEEP_SPACING * (time.monotonic() - begun_s)
 
-        It moves experts between ranks, and offloaded layers take turns in one buffer.
+    def _constant_parameters(self) -> dict[str, torch.Tensor]:
+        """Return the parameters that the engine never writes while it serves.
+
+        Layers that are offloaded, or gathered from other ranks, take turns in one buffer.
         """
-        found = [
-            parameter
+        found = {
+            name: parameter
             for name, parameter in self._model.named_parameters()
-            if parameter.ndim == 2 and parameter.device == self._device and not _is_expert(name)
-        ]
-        users = Counter(matrix.data_ptr() for matrix in found)
-        return [matrix for matrix in found if matrix.numel() and users[matrix.data_ptr()] == 1]
+            if parameter.device == self._device
+            and _holds_weights(parameter)
+            and not (self._moves_experts and _is_expert(name))
+        }
+        shared = _overlapping(found)
+        return {name: parameter for name, parameter in found.items() if name not in shared}
 
     def _read(self, pieces: list[torch.Tensor]) -> bytes:
         self._read_at_s = time.monotonic()
@@ -226,6 +315,34 @@ def _layer_of(name: str) -> str:
 
 def _is_expert(name: str) -> bool:
     return "expert" in name
+
+
+def _holds_weights(parameter: torch.Tensor) -> bool:
+    """Return False for a single scale and a vector of integers, which kernels may write."""
+    is_vector_of_floats = parameter.ndim == 1 and parameter.is_floating_point()
+    return parameter.numel() > 1 and (parameter.ndim > 1 or is_vector_of_floats)
+
+
+def _overlapping(parameters: Mapping[str, torch.Tensor]) -> set[str]:
+    """Return the names of the parameters that share memory with another."""
+    found = set()
+    furthest_end, furthest_name = 0, ""
+    for name in sorted(parameters, key=lambda name: parameters[name].data_ptr()):
+        start = parameters[name].data_ptr()
+        if start < furthest_end:
+            found |= {name, furthest_name}
+        end = start + parameters[name].nbytes
+        if end > furthest_end:
+            furthest_end, furthest_name = end, name
+    return found
+
+
+def _blocks_of(name: str, parameter: torch.Tensor) -> list[_Block]:
+    """Cut a parameter into blocks of whole rows, each about one chunk of a checksum."""
+    rows = len(_in_memory_order(parameter))
+    values = checksums.HOST_CHUNK if parameter.is_cpu else checksums.DEVICE_CHUNK
+    step = max(1, rows * values // parameter.numel())
+    return [_Block(name, first, first + step) for first in range(0, rows, step)]
 
 
 def _in_memory_order(parameter: torch.Tensor) -> torch.Tensor:

@@ -247,7 +247,7 @@ class Stamper(ABC):
 
     def stop_probe(self) -> None:
         """Check for a direct write, before a call that may change the weights."""
-        self._check_probe()
+        self._check_probe(reads_all=True)
         if self.probe is not None:
             self.probe.stop()
 
@@ -256,8 +256,10 @@ class Stamper(ABC):
         if self.probe is not None and not self._is_changing():
             self.probe.restart()
 
-    def _check_probe(self) -> None:
-        if self.probe is not None and not self._is_changing() and self.probe.has_found_write():
+    def _check_probe(self, reads_all: bool) -> None:
+        if self.probe is None or self._is_changing():
+            return
+        if self.probe.has_found_write(reads_all):
             self.overwritten()
             self.probe.restart()
 
@@ -277,7 +279,8 @@ class Stamper(ABC):
         if self._open_updates:
             self._next_version = text
         else:
-            self._check_probe()  # Noticed later, an earlier write would clear this version.
+            # Noticed later, an earlier write would clear this version.
+            self._check_probe(reads_all=True)
             self._version = _Version(text, self.mark)
 
     # -- transfers
@@ -308,7 +311,7 @@ class Stamper(ABC):
     def _current(self, adapter: Adapter | str | None = None, is_steady: bool = True) -> Description:
         """Describe the weights of this moment, with the draft model and a request's adapter."""
         if self.probe is not None and self.probe.is_due():
-            self._check_probe()
+            self._check_probe(reads_all=False)
         is_changing = self._is_changing()
         if not is_changing:
             self._refresh()
