@@ -10,7 +10,8 @@ from kvpoll.runtime import (
     Transfer,
 )
 
-layout = Layout(layers=(0, 1), pages=64, page_tokens=16, heads=4, head_dim=16, rows=8)
+weights = "a digest of the checkpoint"  # Decode refuses a prefill with any other weights.
+layout = Layout((0, 1), pages=64, page_tokens=16, heads=4, head_dim=16, rows=8, weights=weights)
 digest = b"a hash of the prompt"  # Decode refuses the KV of any other prompt.
 
 

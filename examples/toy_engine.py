@@ -25,7 +25,14 @@ from kvpoll.runtime import (
 )
 
 LAYOUT = Layout(
-    layers=(0, 1), pages=32, page_tokens=4, heads=2, head_dim=16, dtype="float16", rows=8
+    layers=(0, 1),
+    pages=32,
+    page_tokens=4,
+    heads=2,
+    head_dim=16,
+    dtype="float16",
+    rows=8,
+    weights="toy",
 )
 PROMPTS = {101: [3, 1, 4, 1, 5, 9, 2, 6], 102: [2, 7, 1, 8], 103: [1] * 12, 104: [9, 9, 9, 9]}
 GIVEN_UP = 104

@@ -170,6 +170,7 @@ def check(settings: Settings, side: str) -> None:
         or _memory_problem(settings)
         or _name_problem(settings, side)
         or _prefills_problem(settings, side)
+        or _weights_problem(settings.layout, side)
     )
     if problem is not None:
         raise BadInput(f"{side} endpoint: {problem}")
@@ -239,4 +240,15 @@ def _prefills_problem(settings: Settings, side: str) -> str | None:
     return (
         f"host {settings.host} is not loopback, so a request could name any address; "
         'set allowed_prefills to the network of your prefill servers, such as ["10.0.0.0/24"]'
+    )
+
+
+def _weights_problem(layout: Layout, side: str) -> str | None:
+    """Decode alone needs this check, because it refuses a prefill that names no weights."""
+    if side == "prefill" or layout.weights or layout.stamped:
+        return None
+    return (
+        "the layout names no weights, so KV of another model could be served; "
+        "give the Layout of both sides weights=weights_digest(model_folder), "
+        "from kvpoll.engines.identity, or the same label of your own"
     )

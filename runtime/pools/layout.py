@@ -114,10 +114,11 @@ class Layout:
     * tensor_shape: the shape of a plane's tensor.
     * widened_to: leave it 0. A peer of 0.9.0 reports the size of its default rows in it.
 
-    Settings that must match between prefill and decode, each compared only if both sides give it:
-    * model, weights: human-readable descriptions. A decode that gives ``weights`` refuses a prefill
-      that gives none.
-    * traits: further settings, as (name, value).
+    Settings that must match between prefill and decode:
+    * weights: ``identity.weights_digest`` of the checkpoint, or a label of your own. Both sides
+      need it, unless they have ``stamped``.
+    * model: a description of the model, compared if both sides give one.
+    * traits: further settings, as (name, value). Each is compared if both sides give it.
     * per_rank_traits: the names of the traits that describe one TP rank. They are compared only at
       equal TP sizes.
     * stamped: for an engine that sends a stamp with each transfer, the names of the traits that

@@ -6,6 +6,7 @@ with both values and the fix.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -13,6 +14,14 @@ from kvpoll.runtime.pools.axes import misreading
 from kvpoll.runtime.pools.layout import BLOCK_SIZE, DISTINCT_HEADS, PAGE_RATIO_MAX, Layout
 from kvpoll.statemachine.groups import partners, unmatched
 
+_OF_THE_MODEL: Final = (
+    (
+        "model",
+        "model",
+        "serve the same one with the same version and options of the engine on both sides",
+    ),
+    ("weights", "weights of the model", "serve the same model on both sides"),
+)
 _MUST_AGREE: Final = (
     ("kind", "attention kind", "serve the same model on both sides"),
     (
@@ -24,12 +33,7 @@ _MUST_AGREE: Final = (
     ("order", "page order", "use an attention backend of the same KV layout on both sides"),
     ("heads", "number of KV heads", "serve the same model on both sides"),
     ("head_dim", "head dimension", "serve the same model on both sides"),
-    (
-        "model",
-        "model",
-        "serve the same one with the same version and options of the engine on both sides",
-    ),
-    ("weights", "weights of the model", "serve the same model on both sides"),
+    *_OF_THE_MODEL,
 )
 """The fields that must be equal, each with its name in the message and the fix."""
 
@@ -54,6 +58,10 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
         if problem is not None:
             names_group = source.name and prefill.more
             return f"cache group {source.name!r}: {problem}" if names_group else problem
+    # The first group describes the whole model, and it need not be the same group on both sides.
+    problem = _differing_value(prefill, decode, _OF_THE_MODEL)
+    if problem is not None:
+        return problem
     if bool(prefill.rows) != bool(decode.rows):
         return (
             f"aux rows differ: prefill has {prefill.rows}, decode has {decode.rows}; "
@@ -139,15 +147,25 @@ def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
     return misreading(prefill.geometry, decode.geometry)
 
 
+def _differing_value(
+    prefill: Layout, decode: Layout, fields: Iterable[tuple[str, str, str]]
+) -> str | None:
+    for name, what, fix in fields:
+        ours = getattr(prefill, name)
+        theirs = getattr(decode, name)
+        if ours != theirs and "" not in (ours, theirs):
+            return f"{what} differs: prefill has {ours}, decode has {theirs}; {fix}"
+    return None
+
+
 def _differing_field(prefill: Layout, decode: Layout) -> str | None:
     may_differ = ["heads", "head_dim"] if is_resharded(prefill, decode) else []
     if prefill.token_strips and prefill.token_strips == decode.token_strips:
         may_differ.append("page_tokens")
-    for name, what, fix in _MUST_AGREE:
-        ours = getattr(prefill, name)
-        theirs = getattr(decode, name)
-        if ours != theirs and "" not in (ours, theirs) and name not in may_differ:
-            return f"{what} differs: prefill has {ours}, decode has {theirs}; {fix}"
+    fields = [field for field in _MUST_AGREE if field[0] not in may_differ]
+    problem = _differing_value(prefill, decode, fields)
+    if problem is not None:
+        return problem
     ratio, remainder = divmod(decode.page_tokens, prefill.page_tokens)
     if remainder or ratio > PAGE_RATIO_MAX:
         return (

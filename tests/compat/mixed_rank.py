@@ -29,7 +29,7 @@ from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Sett
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control import plane
 
-LAYOUT = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=16, rows=4)
+LAYOUT = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=16, rows=4, weights="test")
 NUMBERS = {
     "heartbeat_interval_s": 0.5,
     "heartbeat_max_failure": 20,

@@ -528,7 +528,9 @@ def endpoints() -> Json:
     )
     from kvpoll.spec.protocol import load
 
-    layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
+    layout = Layout(
+        layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2, weights="test"
+    )
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         PrefillEndpoint(Settings(layout, bootstrap=server.address)) as prefill,

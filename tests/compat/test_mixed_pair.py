@@ -157,7 +157,7 @@ def test_an_older_release_is_refused_before_kv_moves(
     "released", ["64d13b9", "8503b66d", "04520b63", LAST_COMMIT], indirect=True
 )
 def test_check_refuses_the_same_prefills(released: Path) -> None:
-    layout = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=16, rows=4)
+    layout = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=16, rows=4, weights="test")
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         DecodeEndpoint(Settings(layout, numbers={"http_timeout_s": 2})) as decode,
@@ -177,7 +177,7 @@ def test_check_refuses_the_same_prefills(released: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("released", [LAST_COMMIT], indirect=True)
 def test_a_refusal_by_an_older_prefill_names_both_releases(released: Path) -> None:
-    layout = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=32, rows=4)
+    layout = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=32, rows=4, weights="test")
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         DecodeEndpoint(Settings(layout, skip_checks=["prompt"])) as decode,

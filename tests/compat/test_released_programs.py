@@ -46,6 +46,8 @@ def upgraded(program: Path, folder: Path) -> Path:
         text = re.sub(
             r"(DecodeEndpoint\(Settings\(.*)\)\) as", r'\1, skip_checks=["prompt"])) as', text
         )
+    if "DecodeEndpoint" in text:  # Their layouts name no weights.
+        text = re.sub(r"(Layout\([^=]*=.*\brows=\d+)", r'\1, weights="a label"', text)
     if program.name == "require_checked.py":
         # It expected the false pass. Its invariant forbids its event, and now declares that.
         text = text.replace('needs a fence.")', 'needs a fence.", forbids_event=True)')

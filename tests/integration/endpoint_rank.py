@@ -17,7 +17,9 @@ from kvpoll.runtime import (
 )
 
 PAGES = 64
-LAYOUT = Layout((0,), pages=64, page_tokens=16, heads=8, head_dim=256, dtype="bfloat16", rows=4)
+LAYOUT = Layout(
+    (0,), pages=64, page_tokens=16, heads=8, head_dim=256, dtype="bfloat16", rows=4, weights="test"
+)
 """Pages of 64 KiB in two planes: 8 MiB, more than one frame of tcp and one piece of shm."""
 
 POOL_BYTES = PAGES * LAYOUT.page_bytes * 2

@@ -26,7 +26,7 @@ from support.waiting import until
 
 PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")
-LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
+LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8, weights="test")
 SOON = {
     "heartbeat_interval_s": 0.2,
     "heartbeat_max_failure": 6,

@@ -13,7 +13,7 @@ from kvpoll.runtime import Layout
 from support import libfabric
 
 GUIDE = (Path(__file__).parents[2] / "docs" / "deployment.md").read_text(encoding="utf-8")
-LAYOUT = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=48)
+LAYOUT = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=48, weights="test")
 
 
 class Counts(NamedTuple):

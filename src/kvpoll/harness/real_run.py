@@ -55,7 +55,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Healed, Marked, Resulted, Stream, Violated
 from kvpoll.statemachine.ranks.engine import EngineShape
 
-PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
+PAGE: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16", weights="test cluster")
 """One page of a test cluster, before it is divided among ranks: 4 layers, 8 heads, 32 KiB in all.
 
 A scenario is about the number and owners of its pages, so their size need not match.

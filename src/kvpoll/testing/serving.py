@@ -20,7 +20,7 @@ from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.interface import Death, Wake
 from kvpoll.spec.protocol import REFERENCE, load
 
-LAYOUT: Final = Layout((0,), pages=64, page_tokens=4, heads=1, head_dim=32, rows=2)
+LAYOUT: Final = Layout((0,), pages=64, page_tokens=4, heads=1, head_dim=32, rows=2, weights="test")
 SENT: Final = range(40)
 PUBLISHED: Final = range(63, 23, -1)
 TOKEN: Final = 7

@@ -178,7 +178,7 @@ def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair
         "closed": (free_port(), "ConnectionError"),
         "refuses": (pair.prefill.port, "/generate answered 400"),
     }[api]
-    layout = Layout((0,), 4, 16, 1, 8)
+    layout = Layout((0,), 4, 16, 1, 8, weights="test")
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         PrefillEndpoint(Settings(layout, bootstrap=server.address, http_port=port)) as prefill,

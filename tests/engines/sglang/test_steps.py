@@ -48,7 +48,7 @@ def sides():
     """The managers of a prefill and a decode that knows it, and the address. This thread is never
     preempted.
     """
-    layout, switch_s = Layout((0,), 8, 16, 1, 8, rows=8), sys.getswitchinterval()
+    layout, switch_s = Layout((0,), 8, 16, 1, 8, rows=8, weights="test"), sys.getswitchinterval()
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         PrefillEndpoint(Settings(layout, bootstrap=server.address)) as prefill,

@@ -71,7 +71,9 @@ class Engines:
         self.published = set()
 
         pages = 2 * rooms + 2
-        layout = Layout((0,), pages=pages, page_tokens=1, heads=1, head_dim=8, rows=pages)
+        layout = Layout(
+            (0,), pages=pages, page_tokens=1, heads=1, head_dim=8, rows=pages, weights="test"
+        )
         server = BootstrapServer(load(), load().profile("reference"), port=0, clock=clock.now_s)
         self.address = stack.enter_context(server).address
         sizes = Sizes(dp=2 if deployment.looks_up else 1)

@@ -21,8 +21,8 @@ from kvpoll.spec.protocol import load
 
 PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")
-SMALL = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
-LARGE = Layout((0, 1), pages=64, page_tokens=16, heads=8, head_dim=64, rows=8)
+SMALL = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8, weights="test")
+LARGE = Layout((0, 1), pages=64, page_tokens=16, heads=8, head_dim=64, rows=8, weights="test")
 SOON = {"heartbeat_interval_s": 0.2, "heartbeat_max_failure": 10}
 WAIT_S = 20.0
 AT_END = contextlib.ExitStack()

@@ -22,7 +22,7 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system import wakeups
 
-LONG = Layout((0,), pages=50_000, page_tokens=1, heads=1, head_dim=8, rows=8)
+LONG = Layout((0,), pages=50_000, page_tokens=1, heads=1, head_dim=8, rows=8, weights="test")
 
 
 def traced_decode(**given):

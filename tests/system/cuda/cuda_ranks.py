@@ -29,7 +29,9 @@ from kvpoll.runtime import (
     Sizes,
 )
 
-LAYOUT = Layout((0, 1), pages=128, page_tokens=16, heads=2, head_dim=128, dtype="uint8", rows=8)
+LAYOUT = Layout(
+    (0, 1), pages=128, page_tokens=16, heads=2, head_dim=128, dtype="uint8", rows=8, weights="test"
+)
 NUMBERS = {"drain_timeout_s": 0.5, "heartbeat_interval_s": 0.2, "heartbeat_max_silent": 100}
 FABRIC = {"rack": 1, "allocates_fabric": True}
 NEIGHBOUR = {"rack": 1, "node": 9}

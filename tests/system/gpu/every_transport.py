@@ -68,7 +68,7 @@ def layout_of(mib, tp_rank, tp_size):
         "dtype": "float16",
         "rows": 4,
     }
-    return Layout(tuple(range(16)), tp_rank=tp_rank, tp_size=tp_size, **shape)
+    return Layout(tuple(range(16)), tp_rank=tp_rank, tp_size=tp_size, **shape, weights="test")
 
 
 def contents(room, layout, count, device):

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.skipif(not libfabric.FOLDER, reason="make test-libfabric installs the libraries"),
 ]
 
-LAYOUT = Layout((0,), pages=4, page_tokens=16, heads=2, head_dim=64, rows=4)
+LAYOUT = Layout((0,), pages=4, page_tokens=16, heads=2, head_dim=64, rows=4, weights="test")
 MORE_THAN_NIXLS_LIMIT = 300
 NUMBERS = {
     "heartbeat_interval_s": 0.2,

@@ -38,7 +38,7 @@ a lost one.
 # Asking more often would leave the emulated CPU no time for the work.
 waiting.PAUSE_MIN_S = waiting.PAUSE_MAX_S = 0.25
 
-WHOLE = Layout((0, 1), pages=64, page_tokens=16, heads=4, head_dim=64, rows=4)
+WHOLE = Layout((0, 1), pages=64, page_tokens=16, heads=4, head_dim=64, rows=4, weights="test")
 
 
 class Engine(host_engine.HostEngine):

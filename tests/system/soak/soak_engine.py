@@ -24,7 +24,13 @@ SLOTS: Final = 192
 PAGES_EACH: Final = 4
 PAGE_BYTES: Final = 256
 LAYOUT: Final = Layout(
-    (0, 1), pages=SLOTS * PAGES_EACH, page_tokens=1, heads=1, head_dim=128, rows=SLOTS
+    (0, 1),
+    pages=SLOTS * PAGES_EACH,
+    page_tokens=1,
+    heads=1,
+    head_dim=128,
+    rows=SLOTS,
+    weights="test",
 )
 REQUEST_BYTES: Final = PAGES_EACH * PAGE_BYTES * len(LAYOUT.planes)
 DISK_FULL: Final = os.strerror(errno.ENOSPC)

@@ -37,7 +37,7 @@ from kvpoll.runtime import (
 from kvpoll.runtime.control import messages, socket_setup
 from kvpoll.spec.protocol import load
 
-LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
+LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8, weights="test")
 LIMIT_S = 60.0
 FRAMES = 10_000
 SHARES = {"control": 0.5, "transport": 0.2, "bootstrap": 0.2, "metrics": 0.1}

@@ -23,7 +23,9 @@ from kvpoll.runtime import (
 )
 from kvpoll.spec.protocol import load
 
-LAYOUT = Layout(layers=(0, 1), pages=64, page_tokens=16, heads=8, head_dim=128, rows=4)
+LAYOUT = Layout(
+    layers=(0, 1), pages=64, page_tokens=16, heads=8, head_dim=128, rows=4, weights="test"
+)
 SOURCE, TARGET = range(40), range(63, 23, -1)
 ROOM, LIMIT_S = 4711, 60.0
 F_GET_SEALS = 1034

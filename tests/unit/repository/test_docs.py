@@ -141,7 +141,9 @@ def test_every_engine_option_is_documented() -> None:
 
 def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() -> None:
     (example,) = blocks("docs/engine-options.md", "json")
-    layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
+    layout = Layout(
+        layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2, weights="test"
+    )
     with DecodeEndpoint(Settings(layout, **json.loads(example))) as endpoint:
         metrics = set(
             re.findall(

@@ -19,7 +19,7 @@ from kvpoll.runtime.system.addresses import parse_address, parse_host
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
-LAYOUT = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
+LAYOUT = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2, weights="test")
 
 
 @pytest.mark.parametrize(

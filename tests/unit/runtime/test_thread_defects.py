@@ -273,7 +273,7 @@ def test_an_idle_writer_thread_survives_an_exception(fault: Fault, transport: st
 
 def test_the_second_connection_of_a_long_write_survives_an_exception(fault: Fault) -> None:
     layout, pages = (
-        Layout((0, 1), pages=40, page_tokens=64, heads=16, head_dim=128, rows=2),
+        Layout((0, 1), pages=40, page_tokens=64, heads=16, head_dim=128, rows=2, weights="test"),
         tuple(range(40)),
     )
     assert layout.total_bytes > 2 * tcp.FRAME_BYTES

@@ -47,7 +47,9 @@ class Pages:
         pool_pages = count + count // 4 + 1
         shape = (PLANES, pool_pages, PAGE_BYTES)
         layers = tuple(range(PLANES // 2))
-        layout = Layout(layers, pool_pages, 64, heads=8, head_dim=128, dtype="uint8", rows=4)
+        layout = Layout(
+            layers, pool_pages, 64, heads=8, head_dim=128, dtype="uint8", rows=4, weights="doctor"
+        )
         order = np.random.default_rng(seed).permutation(layout.pages)
         # A hash gives the same bytes on both hosts, whatever their versions of numpy.
         noise = hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS)

@@ -13,10 +13,10 @@ from kvpoll.runtime import KVPoll, KVPool, Layout
 from kvpoll.runtime.pools.pool import bytes_of, zeros
 from kvpoll.runtime.transports.interface import Region
 
-LAYOUT = Layout((0, 1, 2), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=4)
+LAYOUT = Layout((0, 1, 2), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=4, weights="test")
 """48 MiB: more than all bounce buffers together."""
 
-SMALL = Layout((0, 1, 2), pages=16, page_tokens=16, heads=2, head_dim=64, rows=4)
+SMALL = Layout((0, 1, 2), pages=16, page_tokens=16, heads=2, head_dim=64, rows=4, weights="test")
 
 
 @contextmanager

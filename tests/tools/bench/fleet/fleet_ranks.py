@@ -113,7 +113,9 @@ def _lookup_ms(engine_count: int) -> float:
 
 def _layout(pages: int) -> Layout:
     """Return tiny pages of one token, so that moving the bytes costs little."""
-    return Layout((0,), pages, page_tokens=1, heads=1, head_dim=8, kind="mla", rows=1024)
+    return Layout(
+        (0,), pages, page_tokens=1, heads=1, head_dim=8, kind="mla", rows=1024, weights="test"
+    )
 
 
 class Arrival(NamedTuple):

@@ -43,11 +43,14 @@ class Shape(NamedTuple):
 
 SHAPES: Final = {
     "small": Shape(
-        Layout((0, 1), pages=1024, page_tokens=1, heads=1, head_dim=128, rows=256), range(4)
+        Layout((0, 1), pages=1024, page_tokens=1, heads=1, head_dim=128, rows=256, weights="test"),
+        range(4),
     ),
     # 330 tokens of a small model. No two pages are adjacent, so no copies can be merged.
     "1.4 MB": Shape(
-        Layout(tuple(range(12)), pages=42, page_tokens=16, heads=1, head_dim=88, rows=1),
+        Layout(
+            tuple(range(12)), pages=42, page_tokens=16, heads=1, head_dim=88, rows=1, weights="test"
+        ),
         range(0, 42, 2),
     ),
 }

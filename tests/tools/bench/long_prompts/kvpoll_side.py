@@ -69,6 +69,7 @@ class KvpollSide:
             tp_rank=rank,
             tp_size=tp_size,
             offsets=tuple(case.plane_offsets(memory)),
+            weights="test",
         )
         identity = {"bootstrap": self.address} if self._is_prefill else {"name": "D"}
         settings = Settings(

@@ -28,7 +28,9 @@ from kvpoll.runtime import (
     Sizes,
 )
 
-LAYOUT: Final = Layout((0, 1), pages=4, page_tokens=1, heads=1, head_dim=128, rows=4)
+LAYOUT: Final = Layout(
+    (0, 1), pages=4, page_tokens=1, heads=1, head_dim=128, rows=4, weights="test"
+)
 PAGES: Final = [0, 1]
 LIMIT_S: Final = 60.0
 

@@ -18,7 +18,7 @@ from kvpoll.runtime import (
 )
 from kvpoll.spec.protocol import load
 
-LAYOUT = Layout((0,), pages=4, page_tokens=16, heads=1, head_dim=8, rows=4)
+LAYOUT = Layout((0,), pages=4, page_tokens=16, heads=1, head_dim=8, rows=4, weights="test")
 LIMIT_S = 60
 
 WARM_UP_ROOMS = range(1, 50)

@@ -43,8 +43,8 @@ PUBLISHED = {"full": [7, 2, 5], "window": [2, 0], "draft": [7, 2, 5]}
 SENT = {"full": [1, 3, 4], "window": [1, 2], "draft": [1, 3, 4]}
 
 
-def cache(*groups, **fields):
-    return replace(groups[0], more=groups[1:], rows=4, **fields)
+def cache(*groups, weights="test", **fields):
+    return replace(groups[0], more=groups[1:], rows=4, weights=weights, **fields)
 
 
 def numbered(layout, by_name):
@@ -316,6 +316,7 @@ def test_a_state_is_resharded_segment_by_segment(prefill_tp, decode_tp):
             tp,
             size,
             segments=[*map(len, shards)],
+            weights="test",
         )
         return KVPool.on_host(layout), page
 
@@ -360,3 +361,15 @@ def test_a_page_of_another_group_cannot_be_named_by_mistake():
         cache(FULL, WINDOW).pages_of("full", [8])
     with pytest.raises(BadInput, match=r"no group 'windows'.*window"):
         cache(FULL, WINDOW).pages_of("windows", [0])
+
+
+@pytest.mark.parametrize("field", ["weights", "model"])
+def test_another_model_is_refused_whichever_group_comes_first(field):
+    prefill = cache(WINDOW, FULL, **{field: "old"})
+    decode = cache(FULL, WINDOW, **{field: "new"})
+    with stage_of(prefill, decode) as stage:
+        _, target = stage.admit()
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        target.publish(numbered(decode, PUBLISHED))
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        assert "differs: prefill has old, decode has new" in target.failure

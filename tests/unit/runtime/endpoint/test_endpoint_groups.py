@@ -33,7 +33,9 @@ from kvpoll.runtime.transports.shm.memory import allocate, as_tensor
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.agreement import Report, decide_transfer, merge_by_request
 
-WHOLE = Layout((0, 1), pages=16, page_tokens=4, heads=4, head_dim=8, dtype="uint8", rows=4)
+WHOLE = Layout(
+    (0, 1), pages=16, page_tokens=4, heads=4, head_dim=8, dtype="uint8", rows=4, weights="test"
+)
 
 
 @contextmanager
@@ -369,6 +371,7 @@ def test_memory_of_an_engine_in_two_groups_is_sent_in_chunks() -> None:
         kind="kv",
         order="HND",
         rows=4,
+        weights="test",
     )
     states = Layout((2,), pages=3, page_tokens=1, heads=4, head_dim=16, dtype="uint8")
     layout = replace(caches, more=(states,))
@@ -432,7 +435,15 @@ def test_memory_that_no_transport_reaches_is_copied_through_the_host(
     """
     torch = pytest.importorskip("torch")
     layout = Layout(
-        (0, 1), pages=8, page_tokens=4, heads=4, head_dim=8, dtype="uint8", rows=4, row_bytes=96
+        (0, 1),
+        pages=8,
+        page_tokens=4,
+        heads=4,
+        head_dim=8,
+        dtype="uint8",
+        rows=4,
+        row_bytes=96,
+        weights="test",
     )
     both = [torch.zeros((4, layout.pages, *layout.page_shape), dtype=torch.uint8) for _ in range(2)]
     pools = [

@@ -147,6 +147,14 @@ def test_a_prefill_endpoint_needs_the_address_of_its_server(
         PrefillEndpoint(settings(**given))
 
 
+def test_a_decode_that_could_compare_no_weights_does_not_start() -> None:
+    unnamed = replace(LAYOUT, weights="", model="a description")
+    with nothing_left(), pytest.raises(BadInput, match=r"names no weights.*weights=weights_digest"):
+        DecodeEndpoint(settings(layout=unnamed))
+    DecodeEndpoint(settings(layout=replace(unnamed, weights="a label"))).close()
+    DecodeEndpoint(settings(layout=replace(unnamed, stamped=("weights",)))).close()
+
+
 def test_a_decode_endpoint_has_a_name_of_its_own() -> None:
     with pytest.raises(BadInput, match="'a/b' has a slash"):
         DecodeEndpoint(settings(name="a/b"))

@@ -29,7 +29,7 @@ from support.stepped_endpoints import SteppedStage, switching
 
 from kvpoll.runtime import KVPoll, Layout, Transfer, TransferError
 
-LAYOUT = Layout((0, 1), pages=16, page_tokens=1, heads=1, head_dim=4, rows=2)
+LAYOUT = Layout((0, 1), pages=16, page_tokens=1, heads=1, head_dim=4, rows=2, weights="test")
 ENDED, FREE = (KVPoll.Failed, KVPoll.Success), 255
 SIDES, REQUESTS = st.sampled_from(["prefill", "decode"]), st.integers(0, 2)
 CALLS = st.sampled_from(["give", "give", "give", "abort", "commit", "release", "cancel", "leave"])

@@ -69,7 +69,7 @@ def test_sound_entries_get_no_warning(caplog):
         ({}, {"layout": replace(LAYOUT, heads=2 * LAYOUT.heads)}, "heads"),
         ({}, {"layout": replace(LAYOUT, head_dim=2 * LAYOUT.head_dim)}, "head"),
         ({"layout": with_weights("old")}, {"layout": with_weights("new")}, "weights"),
-        ({}, {"layout": with_weights("new")}, "prefill names none"),
+        ({"layout": with_weights("")}, {}, "prefill names none"),
         ({}, {"transport": "tcp", "options": {}}, "transport"),
         pytest.param(
             {}, {"secret": b"x" * 32}, "rejects this rank's secret", marks=pytest.mark.slow

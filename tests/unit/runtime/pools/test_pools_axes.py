@@ -24,7 +24,7 @@ torch = pytest.importorskip("torch")
 
 CANONICAL = ("layers", "kv", "pages", "tokens", "heads", "dim")
 P, T, H, D = 6, 16, 4, 8
-BASE = Layout((0,), P, T, H, D, "float32")
+BASE = Layout((0,), P, T, H, D, "float32", weights="test")
 
 
 parse_layout = functools.lru_cache(maxsize=16)(Layout.from_bytes)

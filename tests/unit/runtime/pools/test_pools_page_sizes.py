@@ -28,6 +28,7 @@ SMALL = Layout(
     token_strips=PLAIN,
     block_pages=1,
     traits=((BLOCK_SIZE, "2"),),
+    weights="test",
 )
 LARGE = replace(SMALL, pages=2, page_tokens=6, traits=((BLOCK_SIZE, "6"),))
 KV = np.arange(12 * 2 * 8).reshape(12, 2, 8)

@@ -14,7 +14,7 @@ from kvpoll.runtime import KVPoll, Layout
 from kvpoll.runtime.pools.page_list import TUPLE_PAGES_MAX, page_list, shifted
 from kvpoll.runtime.pools.plan import FEW_PAGES
 
-ONE_GROUP = Layout(range(4), pages=4096, page_tokens=1, heads=1, head_dim=8, rows=8)
+ONE_GROUP = Layout(range(4), pages=4096, page_tokens=1, heads=1, head_dim=8, rows=8, weights="test")
 TWO_GROUPS = replace(ONE_GROUP, more=(replace(ONE_GROUP, layers=(4, 5), name="window", rows=0),))
 SHORT = 16
 LONG = (TUPLE_PAGES_MAX, FEW_PAGES, 2048)

@@ -164,7 +164,9 @@ def test_millions_of_ranges_arrive_in_little_memory(transport, is_compiled, monk
     """One list of the ranges of this prompt would take 100 MiB."""
     tokens = 16_384 if is_compiled else 256
     monkeypatch.setattr(memcpy, "compiled", memcpy.compiled if is_compiled else None)
-    layout = Layout(tuple(range(80)), pages=tokens, page_tokens=1, heads=1, head_dim=4, rows=1)
+    layout = Layout(
+        tuple(range(80)), pages=tokens, page_tokens=1, heads=1, head_dim=4, rows=1, weights="test"
+    )
     draw = np.random.default_rng(0)
     sent, published = draw.permutation(tokens), draw.permutation(tokens)
     with Stage(transport=transport, layout=layout) as stage:
@@ -195,6 +197,7 @@ def test_a_burst_of_long_prompts_may_be_published_before_prefill_has_admitted_an
         dtype="uint8",
         kind="mla",
         rows=count,
+        weights="test",
     )
     with Stage(transport="tcp", layout=layout) as stage:
         readers = [stage.decode.admit(room, stage.address) for room in range(1, count + 1)]

@@ -20,7 +20,16 @@ from kvpoll.runtime.transports.plans.parts import Cutter
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.plans.whole import planned
 
-LAYOUT = Layout(tuple(range(12)), pages=12, page_tokens=4, heads=2, head_dim=4, rows=2, order="HND")
+LAYOUT = Layout(
+    tuple(range(12)),
+    pages=12,
+    page_tokens=4,
+    heads=2,
+    head_dim=4,
+    rows=2,
+    order="HND",
+    weights="test",
+)
 PAGES = st.permutations(range(12)) | st.just(list(range(12)))
 
 
