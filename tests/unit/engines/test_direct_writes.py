@@ -159,6 +159,8 @@ def test_a_parameter_that_is_replaced_or_removed_is_noticed():
     assert not sweep.has_found_write(math.inf)
     model.bias = torch.nn.Parameter(model.bias + 1)
     assert sweep.has_found_write(math.inf)
+    model.bias = torch.nn.Parameter(model.bias.to("meta"))
+    assert sweep.has_found_write(math.inf)
     model.bias = None
     assert sweep.has_found_write(math.inf)
 

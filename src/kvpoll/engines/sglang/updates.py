@@ -232,6 +232,8 @@ class Updates:
         **kwargs: object,
     ) -> object:
         """Open an update that consists of several loads."""
+        with logged("looking for direct writes"):
+            self._weights.stop_probe()  # The call may unpack quantized parameters.
         result = begin(updater, request, *args, **kwargs)
         if getattr(result, "success", True):
             self._being_updated = [self._weights]

@@ -222,6 +222,8 @@ class Updates:
         return self._start(self.weights.draft, functools.partial(call, *args, **kwargs))
 
     def _start(self, weights: stamps.Weights | None, call: Callable[[], object]) -> object:
+        if weights is not None:
+            weights.stop_probe()  # The call takes the parameters' memory away.
         result = self.init_weight_transfer_engine(call)
         self._end_session()
         if weights is not None:

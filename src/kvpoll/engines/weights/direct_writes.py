@@ -175,7 +175,7 @@ class Sweep:
         except AttributeError:
             return b""
         rows = _in_memory_order(parameter)[block.first_row : block.end_row]
-        return checksums.of_tensor(rows, parameter.dtype)
+        return _summed(rows).checksum
 
 
 class _Reading(NamedTuple):
