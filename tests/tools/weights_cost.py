@@ -4,6 +4,7 @@
 
 It needs vLLM's environment. ``checksums`` is what kvpoll does. The others are cheaper ways that
 miss changes: ``rows`` adds 32 bytes of each row to the samples, and ``samples`` adds nothing.
+With ``checksums``, it also measures the search for direct writes.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ from unittest import mock
 
 import torch
 
-from kvpoll.engines.weights import checkpoints, checksums, parameters, tensors
+from kvpoll.engines.weights import checkpoints, checksums, direct_writes, parameters, tensors
 
 UPDATES = 5
+GAPS_S = (0.02, 0.2)
 
 
 def of_rows(tensor: torch.Tensor, dtype: torch.dtype) -> bytes:
@@ -73,6 +75,30 @@ def start(model: str) -> Any:
     )
 
 
+def report_direct_writes(engine: Any) -> None:
+    """Time an RPC that kvpoll does not know, and the probe that it leaves for the transfers."""
+    begun_s = time.process_time()
+    [weights] = engine.collective_rpc(lambda worker: worker.kvpoll_updates.weights)
+    print(f"first unknown RPC: {time.process_time() - begun_s:.3f} s")
+    blocks_s = timed(direct_writes.Sweep, "_checksum")
+    weights.named("reads every block")
+    blocks = len(blocks_s)
+    print(f"all {blocks} blocks: {sum(blocks_s):.3f} s")
+    for gap_s in GAPS_S:
+        blocks_s.clear()
+        stamps_s = []
+        while len(blocks_s) < blocks:
+            time.sleep(gap_s)
+            begun_s = time.thread_time()
+            weights.stamp()
+            stamps_s.append(time.thread_time() - begun_s)
+        transfers = len(stamps_s)
+        print(
+            f"every {gap_s} s: {1e3 * sum(stamps_s) / transfers:.2f} ms a transfer, of which "
+            f"{1e3 * sum(blocks_s) / transfers:.2f} ms for blocks; {transfers} transfers for all"
+        )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("model")
@@ -99,6 +125,8 @@ def main() -> None:
             own_s.append(sum(tensors_s))
     whole_s = statistics.median(updates_s)
     print(f"update: {whole_s:.3f} s, of which {statistics.median(own_s):.3f} s for tensors")
+    if given.way == "checksums":
+        report_direct_writes(engine)
 
 
 if __name__ == "__main__":
