@@ -9,8 +9,11 @@ from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_pp_mixin import SchedulerPPMixin
 
 from kvpoll.engines import internals
+from kvpoll.engines.uses import release_of
 
-sglang.__version__ = "9.9.9"
+# kvpoll expects the names of the last tested release before a version, so stay near the real one.
+major, minor, patch = release_of(sglang.__version__)
+sglang.__version__ = f"{major}.{minor}.{patch + 1}.dev1"
 del LoRAManager.load_lora_adapter_from_tensors, Req.build_rebootstrap_payload
 del SchedulerPPMixin.process_decode_transfer_queue
 
