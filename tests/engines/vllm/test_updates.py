@@ -221,9 +221,8 @@ def test_one_row_that_a_thread_writes_is_noticed(pair: VLLMPair, tmp_path: Path)
     rpc(pair.prefill, "start_writer", signal=str(tmp_path / "row"))
     assert all(is_served(pair) for _ in range(COUNT))
     have_written(tmp_path / "row")
-    with pytest.raises(Refused):
-        for _ in range(50):
-            is_served(pair)
+    answers = (answered(pair, fresh(), COUNT) for _ in range(50))
+    assert any(isinstance(answer, str) for answer in answers)
     assert "prefill has unknown weights" in refusal(pair)
 
 
