@@ -122,7 +122,7 @@ def test_sglangs_retry_does_not_make_our_server_ready(seen: Any) -> None:
 def test_a_prefill_at_sglangs_server_is_refused(real_servers: dict[str, int]) -> None:
     """That server drops the epoch, so this is the only one with which decode would find a rank."""
     address = f"127.0.0.1:{real_servers['endpoints']}"
-    layout = Layout((0, 1, 2), 4, 16, 1, 8)
+    layout = Layout((0, 1, 2), 4, 16, 1, 8, weights="test")
     with (
         PrefillEndpoint(Settings(layout, bootstrap=address, epoch=0)) as prefill,
         DecodeEndpoint(Settings(layout)) as decode,
@@ -133,6 +133,10 @@ def test_a_prefill_at_sglangs_server_is_refused(real_servers: dict[str, int]) ->
         transfer = decode.admit(5, address)
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert "register prefill at `kvpoll serve`" in transfer.failure
+
+
+ONLY_LOGGED = "its answer is in this rank's log"
+"""The client passes on only the errors of kvpoll's own server."""
 
 
 def client_of(port: int) -> Client:
@@ -151,15 +155,13 @@ def test_our_client_registers_and_finds_ranks_at_sglangs_server(
     """Its replies have no epoch, neither the server's nor a rank's."""
     client = client_of(real_servers["client"])
     assert client.health() == Reply(200, None)
-    not_ready = "Prefill server not fully registered yet (0 workers registered)."
-    assert client.topology() == Reply(503, not_ready)
+    assert client.topology() == Reply(503, ONLY_LOGGED)
 
     register_both_ranks(client)
     topology = Topology(2, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080)
     assert client.topology() == Reply(200, topology)
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 30001))
-    missing = "Bootstrap info not found for dp_rank=0 cp_rank=0 tp_rank=2 pp_rank=0"
-    assert client.endpoint(0, 0, 2, 0) == Reply(404, missing)
+    assert client.endpoint(0, 0, 2, 0) == Reply(404, ONLY_LOGGED)
 
 
 def test_sglangs_server_stores_a_dp_rank_by_room_alone(real_servers: dict[str, int]) -> None:
@@ -174,7 +176,7 @@ def test_sglangs_server_cannot_unregister_a_rank_and_lets_an_older_epoch_replace
 ) -> None:
     client = client_of(real_servers["epochs"])
     register_both_ranks(client)
-    assert client.unregister(Coordinate(0, 0, 1, 0), 3) == Reply(405, "Method not allowed")
+    assert client.unregister(Coordinate(0, 0, 1, 0), 3) == Reply(405, ONLY_LOGGED)
     assert client.register(rank(1, process_epoch=2, rank_port=31001)).status == 200
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 31001))
 

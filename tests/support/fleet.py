@@ -57,7 +57,7 @@ class FleetEngine(HostEngine):
     def __init__(self, report, side, transport, settings):
         self.set_limits(settings.pop("limits"))
         if transport in ONE_HOST:
-            settings |= {"transport": transport, "host": "127.0.0.1"}
+            settings |= {"transport": transport, "host": "127.0.0.1", "allowed_prefills": None}
         if transport == "cuda_ipc":
             settings |= {"pool": _pool_on_gpu()}
             self.layout = settings["pool"].layout

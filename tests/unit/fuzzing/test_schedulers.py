@@ -369,14 +369,16 @@ def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_trans
         for sizes, count in ((Engine(), 3), (Engine(tp=2), 3), (Engine(dp=2), 5))
     ]
     stored = read_case(Path(__file__).parents[3] / "reports/results/fuzz/kvpoll-retraction.jsonl")
-    # Only some orders of kvpoll's threads lead to a retraction, and the stored one does not.
-    cases += [msgspec.structs.replace(stored, interleaving=seed) for seed in (1, 4)]
-    for found in played("kvpoll", cases):
+    orders = [msgspec.structs.replace(stored, interleaving=seed) for seed in range(8)]
+    retracted = []
+    for found in played("kvpoll", cases + orders):
         assert not found.broken, found
-        assert any(
-            isinstance(each, Queued) and each.entered == "decode_retracted" for each in found.events
-        ), found
         assert all(each.ok for each in found.events if isinstance(each, Resulted))
+        queues = {each.entered for each in found.events if isinstance(each, Queued)}
+        retracted.append("decode_retracted" in queues)
+    assert all(retracted[: len(cases)])
+    # Only some orders of kvpoll's threads lead the stored case to a retraction.
+    assert sum(retracted[len(cases) :]) >= 2
 
 
 def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts(played):
