@@ -212,8 +212,10 @@ def test_a_plain_model_serves_on_a_build_that_has_moved_the_internals_of_every_f
 def test_another_release_is_checked_before_the_connector_is_imported() -> None:
     code = """
 import sys, vllm, vllm.v1.request, vllm.distributed.parallel_state as state
-vllm.__version__ = "0.99.0"
 from kvpoll.engines.vllm import releases
+# An untested release must have the names of the last tested one, so let that be this code.
+object.__setattr__(releases.INTERNALS, "tested", ("0.1", vllm.__version__))
+vllm.__version__ = "0.99.0"
 releases.check()
 del state.get_pp_group, vllm.v1.request.RequestStatus._member_map_["FINISHED_STOPPED"]
 type.__delattr__(vllm.v1.request.RequestStatus, "FINISHED_STOPPED")
@@ -228,7 +230,7 @@ from kvpoll.engines.vllm import KvpollConnector
     error = done.stderr.splitlines()[-1]
     assert (
         error.startswith("kvpoll.spec.bad_input.BadInput: kvpoll cannot run in vLLM 0.99.0: ")
-        and "0.36" in error
+        and "; install vLLM 0." in error
     )
     for name in ("parallel_state.get_pp_group", "RequestStatus.FINISHED_STOPPED"):
         assert f"{name} is missing" in error
