@@ -559,6 +559,15 @@ def _late_aborts():
         calls=[echoes(at_s=200, name="Abort", sent_by_s=2)],
     )
     yield Case(
+        "an attempt reaches decode after prefill's tombstone, and is aborted",
+        [
+            prefill_leg(abort_at_s=0.1),
+            decode_leg(at_s=200, abort_at_s=200),
+            *retry(at_s=205, lag_s=3),
+        ],
+        topology=UNCOUNTED,
+    )
+    yield Case(
         "a retry is declined after the tombstone",
         [
             *aborted,
