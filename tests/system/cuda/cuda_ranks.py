@@ -161,6 +161,9 @@ class GpuEngine(Engine):
     def resume_gpu(self):
         self._resumed.set()
 
+    def wait_registered(self):
+        self.endpoint.wait_registered(timeout_s=30)
+
     def close_endpoint(self):
         self.endpoint.close()
 

@@ -78,6 +78,7 @@ def test_a_rank_holds_no_more_than_with_its_first_peer(tmp_path, name, restartin
         first = None
         for _ in range(1 + RESTARTS):
             ranks[restarting] = start[restarting]()
+            ranks["prefill"].call("wait_registered")  # Until then, decode finds its predecessor.
             assert cluster.serve(ranks["prefill"], ranks["decode"]) == {"ok"}
             assert paths(ranks["decode"]) == [case.way]
             first = first or usage(ranks[staying])
