@@ -57,7 +57,7 @@ def prepare_forks():
     """Do once what would take each rank seconds."""
     protocol.load()
     releases.check()
-    for name in transports.POLL_NAMES:
+    for name in transports.NAMES:
         transports.properties_of(name)
     for feature in (releases.WATCHING, releases.SAMPLES, releases.HEALTH):
         releases.plugin_has(feature)
