@@ -117,6 +117,10 @@ class _Running:
         """Return whether this rank gave up on a write, but all its writes have landed in full."""
         return node in self.write_errors and all(writer != node for writer, _ in self.unplaced)
 
+    def has_ended_on_decode(self) -> bool:
+        """Return whether a decode rank has used up this attempt, and so refuses another leg."""
+        return any(node in self.failed or node in self.committed for node in self.admitted.decode)
+
     def has_left(self, node: str) -> bool:
         """Return whether a failover has taken the request away from this rank."""
         ranks = (*self.admitted.prefill, *self.admitted.decode)
@@ -151,7 +155,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     get the next cause instead.
 
     If the router has repeated a leg, a failure may be the copy's. A success then needs only the
-    commits, and a failure any cause that has occurred.
+    commits, and a failure any cause that has occurred. That includes "room_in_use" once one of the
+    two has ended on decode, which then refuses the other.
 
     A real rank that stopped after all its KV was sent may have lost its last events, so it need not
     show a commit. Events after the response, such as a late abort, are ignored.
@@ -322,8 +327,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         if running is None:
             return
         self._tally.count(event.pair)
-        if running.is_too_late:
-            # Without a tombstone that refusal takes no step, so only the response shows it.
+        is_taken_by_copy = event.pair in self._repeated and running.has_ended_on_decode()
+        if running.is_too_late or is_taken_by_copy:
+            # These refusals take no step, so only the response shows them.
             running.causes.append((event.t, "room_in_use"))
         problem = (
             self._false_success(running) if event.ok else self._false_cause(running, event.cause)
