@@ -323,7 +323,10 @@ def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
         first = leg(pair.prefill, prompt(300), 2, **fields)
         await asyncio.sleep(1)
         await pair.abort("prefill", "aborted")
-        await asyncio.gather(first, leg(pair.decode, prompt(300), 2, **fields))
+        await first
+        # In SGLang 1.0, a stage that still has the request passes the abort on to decode.
+        await asyncio.sleep(1)
+        await leg(pair.decode, prompt(300), 2, **fields)
 
     variables = {WAITING_TIMEOUT: "15"}
     with stock_pair(model, tmp_path, variables=variables, **DEPLOYED["pp"]) as pair:
@@ -331,8 +334,8 @@ def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
         report = validated(pair.recordings)
     [group] = report["failures"]
     assert (group["cause"], group["race"], report["outages"]) == ("pipeline-abort", "pp-abort", [])
-    # Only the newer release passes the abort on to decode.
-    assert group["outcome"] == ("abandoned" if IS_NEWEST else "failed")
+    assert "timed out after 15.0s" in (tmp_path / "decode.log").read_text()
+    assert group["outcome"] == "failed"
 
 
 def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):
