@@ -297,7 +297,7 @@ def test_a_disagreement_opens_on_its_ranks_and_its_request(view):
 
     press(page, "End", "PageUp")
     wait = before.locator(".wait", has_text=re.compile(r"\d{3} s later")).first
-    assert wait.bounding_box()["height"] == 100
+    expect(wait).to_have_css("height", "100px")
 
 
 def test_a_finding_marks_the_release_that_causes_it(view):
