@@ -382,6 +382,30 @@ def test_a_thread_that_a_custom_loader_has_left_cannot_write_unnoticed(
         assert outcome(pair, model) == "right"
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_a_row_of_the_first_stage_is_noticed_before_the_next_request(
+    model: Path, tmp_path: Path, is_paused: bool
+) -> None:
+    loader = "engines.sglang.injected.late_writer.start"
+    arguments = {"prefill": [*ADMIN_KEY, "--custom-weight-loader", loader, "--pp-size", "2"]}
+    with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
+        signals = dict.fromkeys([str(tmp_path / "row"), str(tmp_path / "never")], torch.ones(1))
+        from_tensors(pair.prefill, signals, load_format=loader)
+        from_disk(pair.prefill, model)
+        flush(pair.prefill)
+        assert outcome(pair, model) == "right"
+        if is_paused:
+            administer(pair.prefill, "pause_generation", mode="in_place")
+        have_written(tmp_path / "row")
+        if is_paused:
+            administer(pair.prefill, "continue_generation")
+        else:
+            flush(pair.prefill)
+        assert "written without load_weights" in outcome(pair, model)
+        from_disk(pair.prefill, model)
+        assert outcome(pair, model) == "right"
+
+
 def test_weights_that_come_from_no_files_are_compared_too(
     model: Path, new: Path, tmp_path: Path
 ) -> None:

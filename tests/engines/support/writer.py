@@ -10,6 +10,8 @@ def write_on_signal(model, signal):
 
     If the file's name is "row", only the row of one token changes.
     """
+    if not hasattr(model.model.embed_tokens, "weight"):  # A later pipeline stage has none.
+        return
     rows = slice(3, 4) if signal.name == "row" else slice(None)
 
     def write():

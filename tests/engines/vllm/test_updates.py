@@ -226,6 +226,25 @@ def test_one_row_that_a_thread_writes_is_noticed(pair: VLLMPair, tmp_path: Path)
     assert "prefill has unknown weights" in refusal(pair)
 
 
+@pytest.mark.parametrize("route", ["reset_prefix_cache", "resume"])
+def test_a_row_of_the_first_stage_is_noticed_before_the_next_request(
+    model: Path, tmp_path: Path, route: str
+) -> None:
+    flags = {"prefill": [*FLAGS, "--pipeline-parallel-size", "2"], "decode": FLAGS}
+    connector = "engines.vllm.injected.updating_connector:KvpollConnector"
+    with running(VLLMPair(model, tmp_path, connector, None, "fail", flags)) as pair:
+        rpc(pair.prefill, "start_writer", signal=str(tmp_path / "row"))
+        post(pair.prefill, route)
+        assert is_served(pair)
+        if route == "resume":
+            post(pair.prefill, "pause?clear_cache=false")
+        have_written(tmp_path / "row")
+        post(pair.prefill, route)
+        assert "written without load_weights" in refusal(pair)
+        reload(pair.prefill, model)
+        assert is_served(pair)
+
+
 def test_an_rpc_that_changes_nothing_and_sleep_at_level_1_keep_the_match(pair: VLLMPair) -> None:
     rpc(pair.prefill, "get_model_inspection")
     post(pair.prefill, "sleep?level=1")

@@ -182,6 +182,25 @@ def test_a_version_covers_a_write_that_the_sweep_has_not_reached(probed):
     assert not any(problem(probed, decode) for _ in NAMES)
 
 
+def test_a_rank_that_has_found_a_write_sends_nothing_until_a_version_or_a_load(probed):
+    weights = probed.weights
+
+    def refusal():
+        weights.look_for_writes()
+        weights.stamp()
+        return weights.refusal()
+
+    assert refusal() is None
+    probed.write(EMBEDDINGS, row=0)
+    assert "written without load_weights" in refusal()
+    weights.named("v2")
+    assert refusal() is None
+    probed.load(QUERY)
+    assert "written without load_weights" in refusal()
+    probed.load(*NAMES)
+    assert refusal() is None
+
+
 def test_the_calls_of_one_update_do_not_each_read_the_model(monkeypatch):
     monkeypatch.setattr(direct_writes, "PROBE_INTERVAL_S", 0)
     monkeypatch.setattr(direct_writes, "SWEEP_SPACING", 1e9)

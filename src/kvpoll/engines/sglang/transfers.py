@@ -409,6 +409,9 @@ class Sender(Transfer[PrefillTransfer], BaseKVSender):
                 read=self.kv_mgr.rows.start_reading(self.row),
                 stamp=self.kv_mgr.weights.stamp(self.mark, self.adapter),
             )
+            if refusal := self.kv_mgr.weights.refusal():
+                self.give_up(refusal)
+                return
         after = self.kv_mgr.streams.before_send(self._take_wait_event())
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.index_waiter is None:

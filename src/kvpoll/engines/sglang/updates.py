@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import ExitStack
 from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from sglang.srt.managers.io_struct import ContinueGenerationReqInput, FlushCacheReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines import identity
@@ -44,6 +45,9 @@ LOADS: Final = re.compile(r"update_weights_from_\w+|plugin_weight_update")
 
 REQUESTS: Final = re.compile(r"UpdateWeights?From|WeightUpdateReq")
 """The names of the scheduler's inputs that change weights."""
+
+AFTER_WRITES: Final = (FlushCacheReqInput, ContinueGenerationReqInput)
+"""The scheduler's inputs that an operator sends after writing the weights."""
 
 OBSERVABLE_FORMATS: Final = (None, "flattened_bucket")
 """The formats of tensors that reach the model through ``load_weights`` alone."""
@@ -162,10 +166,18 @@ class Updates:
         draft = None if keeps_draft else self._weights.draft
         self._mark_unknown(filter(None, [self._weights, draft]), is_discarded=True)
 
-    def step(self, received: Iterable[BaseReq]) -> None:
-        """Treat the weights as unknown after each update, if the updater cannot be hooked."""
-        if self._is_hooked:
-            return
+    def step(self, received: Collection[BaseReq]) -> None:
+        """Follow the scheduler's inputs of one step."""
+        has_probe = self._weights.probe is not None
+        if has_probe and any(isinstance(each, AFTER_WRITES) for each in received):
+            self._before()
+            self._weights.look_for_writes()
+            self._changed()
+        if not self._is_hooked:
+            self._follow_requests(received)
+
+    def _follow_requests(self, received: Iterable[BaseReq]) -> None:
+        """Treat the weights as unknown after each update, since the updater cannot be hooked."""
         for request in received:
             if REQUESTS.search(type(request).__name__):
                 self._mark_unknown(filter(None, [self._weights, self._weights.draft]))

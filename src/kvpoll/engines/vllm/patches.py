@@ -34,6 +34,9 @@ FOLLOWED: Final = (
 name.
 """
 
+AFTER_WRITES: Final = ("reset_prefix_cache", "resume_scheduler")
+"""Methods of the engine core that an operator calls after writing the weights."""
+
 PATCHES: Final = Patches(
     Patch(
         ("WorkerWrapperBase.init_device",),
@@ -68,6 +71,13 @@ PATCHES: Final = Patches(
         when="kvpoll",
         why="Any RPC can change the weights, and the workers do not get their version.",
         upstream="The same call, with the version",
+        process=Process.SCHEDULER,
+    ),
+    Patch(
+        tuple(f"EngineCore.{name}" for name in AFTER_WRITES),
+        when="kvpoll",
+        why="A thread or another process may have written the weights before these calls.",
+        upstream="A call of the connector in each worker",
         process=Process.SCHEDULER,
     ),
     Patch(

@@ -291,7 +291,7 @@ USES: Final[dict[str, list[Use]]] = {
             "_plan_metadata",
             since="0.34",
         ),
-        Use("v1.engine.core:EngineCore", "set_weight_version"),
+        Use("v1.engine.core:EngineCore", "set_weight_version reset_prefix_cache resume_scheduler"),
         Use(
             "v1.worker.gpu_worker:Worker",
             "reload_weights init_weight_transfer_engine start_weight_update "

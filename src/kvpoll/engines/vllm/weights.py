@@ -7,7 +7,8 @@
 * Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A direct
   write on any rank makes the weights unknown.
 * A thread or another process: after such an RPC, and with a worker class or plugin of the
-  operator's, transfers check a piece of each matrix, and all values in turn.
+  operator's, transfers check a piece of each matrix, and all values in turn. All are checked at
+  once when the prefix cache is reset, or the server resumes.
 * Sleep at level 2: the weights are unknown until they are loaded again.
 * A new weight version: the engine core passes it on to the workers.
 * Loading a LoRA adapter: its files are sampled, and count if they stay the same during the load.
@@ -30,7 +31,7 @@ from vllm.logger import init_logger
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import plugin, releases
-from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
+from kvpoll.engines.vllm.patches import AFTER_WRITES, FOLLOWED, PATCHES
 from kvpoll.engines.weights import checkpoints, direct_writes, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec import file_limits
@@ -338,6 +339,10 @@ class Updates:
                 moves_experts=self._config.parallel_config.enable_eplb,
             )
 
+    def look_for_writes(self) -> None:
+        """Compare every value, if the worker runs code of the operator's."""
+        self.weights.look_for_writes()
+
     def named(self, version: str) -> None:
         """Record the version that the operator has given to the weights."""
         self.weights.named(version)
@@ -361,7 +366,7 @@ def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
 
 
 def follow_engine_core(core: EngineCore) -> None:
-    """Tell the workers about the RPCs and the weight versions that reach vLLM's ``EngineCore``."""
+    """Tell the workers about the calls of vLLM's ``EngineCore`` that concern their weights."""
 
     def call_workers(name: str, *arguments: object) -> list[Any]:
         with logged("following the weights"):
@@ -385,7 +390,13 @@ def follow_engine_core(core: EngineCore) -> None:
         call_workers("named", weight_version)
         return call(weight_version)
 
+    def look_for_writes(call: Callable[..., object], *args: object, **kwargs: object) -> object:
+        call_workers("look_for_writes")
+        return call(*args, **kwargs)
+
     PATCHES.around(core, "EngineCore.collective_rpc", collective_rpc)
+    for name in AFTER_WRITES:
+        PATCHES.around(core, f"EngineCore.{name}", look_for_writes)
     if hasattr(core, "set_weight_version"):
         PATCHES.around(core, "EngineCore.set_weight_version", set_weight_version)
 

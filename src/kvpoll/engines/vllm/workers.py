@@ -404,6 +404,9 @@ class PrefillWorker(Worker[PrefillTransfer]):
             self._recorded,
             self.updates.stamp(self.first_weights[rid], self.adapters.get(rid)),
         )
+        if refusal := self.updates.weights.refusal():
+            self._abort(refusal, rid)
+            return
         self.unsubmitted[rid] = blocks
         self._submit_if_ready(rid)
 

@@ -20,6 +20,10 @@ DIFFERS: Final = "layout_mismatch: weights of the model differs"
 SKIP: Final = 'or set the option skip_checks to ["weights"]'
 NAME_THEM: Final = f"if they are equal, give both servers the same weight version, {SKIP}"
 LABEL_THEM: Final = "if they are equal, set the option model to the same label on both servers"
+WRITTEN_DIRECTLY: Final = (
+    f"{DIFFERS}: prefill has unknown weights, because they were written without load_weights; "
+    f"{NAME_THEM} on prefill"
+)
 
 SHORT_DIGEST_BYTES: Final = 4
 

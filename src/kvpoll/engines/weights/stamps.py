@@ -35,6 +35,7 @@ import msgspec
 from kvpoll.engines.weights import checkpoints, corners, digests, parameters, ranks
 from kvpoll.engines.weights.comparison import (
     UNKNOWN_BASE,
+    WRITTEN_DIRECTLY,
     Description,
     compare,
     encode_stamp,
@@ -183,6 +184,7 @@ class Stamper(ABC):
         self._next_version = ""  # It takes effect when the last open update ends.
         self._open_updates = 0  # Sessions count too.
         self._calls_at_begin = 0
+        self._is_written_directly = False  # It lasts until every part has been loaded again.
 
         # The description of the model alone, and the value of ``loaded.calls`` when it was made.
         self._own = Description(
@@ -247,9 +249,13 @@ class Stamper(ABC):
 
     def stop_probe(self) -> None:
         """Check for a direct write, before a call that may change the weights."""
-        self._check_probe(reads_all=True)
+        self.look_for_writes()
         if self.probe is not None:
             self.probe.stop()
+
+    def look_for_writes(self) -> None:
+        """Compare every value now. Call it where the engine learns that a write is complete."""
+        self._check_probe(reads_all=True)
 
     def restart_probe(self) -> None:
         """Accept the values that such a call has left."""
@@ -261,6 +267,7 @@ class Stamper(ABC):
             return
         if self.probe.has_found_write(reads_all):
             self.overwritten()
+            self._is_written_directly = True
             self.probe.restart()
 
     def _is_changing(self) -> bool:
@@ -280,7 +287,7 @@ class Stamper(ABC):
             self._next_version = text
         else:
             # Noticed later, an earlier write would clear this version.
-            self._check_probe(reads_all=True)
+            self.look_for_writes()
             self._version = _Version(text, self.mark)
 
     # -- transfers
@@ -292,6 +299,14 @@ class Stamper(ABC):
         """
         own = self._current(adapter, is_steady=mark in (None, self.mark))
         return Stamp(encode_stamp(own), is_required=self._is_checked)
+
+    def refusal(self) -> str | None:
+        """Return why this prefill rank must not send the KV that it has just stamped, or None.
+
+        A decode rank gets the stamp of one prefill rank, whose own share may be unchanged.
+        """
+        is_refused = self._is_written_directly and self._is_checked and not self._own_version()
+        return WRITTEN_DIRECTLY if is_refused else None
 
     def problem(self, stamp: bytes | None, adapter: Adapter | str | None = None) -> str | None:
         """Return why decode must not use KV with this stamp now, as a failure cause, or None."""
@@ -317,12 +332,15 @@ class Stamper(ABC):
             self._refresh()
         return msgspec.structs.replace(
             self._own,
-            # A version names only the weights that were loaded when it was given.
-            version=self._version.text if self._version.mark == self.mark else "",
+            version=self._own_version(),
             is_steady=is_steady and not is_changing,
             **self._draft_fields(),
             **_adapter_fields(adapter),
         )
+
+    def _own_version(self) -> str:
+        """Return the version, which names only the weights that were loaded when it was given."""
+        return self._version.text if self._version.mark == self.mark else ""
 
     def _draft_fields(self) -> dict[str, Any]:
         if self.draft is None:
@@ -343,6 +361,7 @@ class Stamper(ABC):
         if self._own_calls != self.loaded.calls:
             self._own = self._describe()
             self._own_calls = self.loaded.calls
+            self._is_written_directly &= UNKNOWN in split_parts(self._own.parts)
 
     @abstractmethod
     def _describe(self) -> Description:
