@@ -349,7 +349,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
             endpoint=endpoint, prefill_dp=None, index_waiter=copies, rows=rows, causes=mock.Mock()
         )
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
-        manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")
+        manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp", refusal=lambda: None)
         manager.openings = mock.Mock()
         manager.streams = Streams()
         kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
