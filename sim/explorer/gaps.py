@@ -14,6 +14,7 @@ from kvpoll.sim.explorer import clock, pull
 from kvpoll.sim.explorer.aims import Aim, FaultPlan
 from kvpoll.sim.explorer.schedule import Translation, computing_s
 from kvpoll.sim.explorer.waits import patience_of
+from kvpoll.sim.inputs import faults
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.spec.invariants.catalogue import TimeTrait, with_trait
 from kvpoll.spec.protocol import Profile, Protocol
@@ -28,6 +29,8 @@ OF_RETRIES: Final = with_trait(TimeTrait.RETRIES)
 OF_PROBES: Final = with_trait(TimeTrait.PROBES)
 TIMED: Final = with_trait(TimeTrait.BOUNDED)
 STALLS: Final = frozenset(with_trait(TimeTrait.STALLS))
+
+LOSES_ROUTERS_MESSAGES: Final = "loses messages of the router, which the explorer cannot"
 
 
 class Gap(NamedTuple):
@@ -73,6 +76,8 @@ def gaps_of(
     plan: with the moves that are not ``supported``.
     """
     gaps = [*_in_moves(scenario, profile, plan), *_in_probes(scenario)]
+    if not scenario.faults:
+        gaps += _in_budget(scenario, profile)
     for fault in scenario.faults:
         gaps += _in_fault(Translation(fault, scenario, profile))
     if not scenario.timing.tick_s:
@@ -99,6 +104,13 @@ def _in_moves(scenario: Scenario, profile: Profile, plan: FaultPlan) -> Iterator
             yield Gap("the explorer's ranks notice every lost message", ALL)
 
 
+def _in_budget(scenario: Scenario, profile: Profile) -> Iterator[Gap]:
+    for name, kind in faults.kinds().items():
+        cuts_router_off = kind.effect == "sever" and kind.parameters["peer"] == "*"
+        if scenario.budget.get(name) and cuts_router_off and not sends_again(profile):
+            yield Gap(f"{name} {LOSES_ROUTERS_MESSAGES}", TIMED, is_of_file=True)
+
+
 def _in_probes(scenario: Scenario) -> Iterator[Gap]:
     shapes = (scenario.topology.prefill, scenario.topology.decode)
     has_replicas = any(shape.count * shape.sizes.dp > 1 for shape in shapes)
@@ -112,9 +124,7 @@ def _in_fault(translation: Translation) -> Iterator[Gap]:
     patience = translation.patience
     wait_s = translation.wait_s
     if translation.cuts_router_off and not sends_again(translation.profile):
-        yield Gap(
-            f"{name} loses messages of the router, which the explorer cannot", ALL, is_of_file=True
-        )
+        yield Gap(f"{name} {LOSES_ROUTERS_MESSAGES}", ALL, is_of_file=True)
     if translation.scenario.timing.tick_s:
         takes_time = wait_s >= translation.scenario.timing.tick_s or translation.cuts_links
         if takes_time and not translation.cuts_sides_apart:

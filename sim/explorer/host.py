@@ -25,9 +25,10 @@ from kvpoll.sim.simulator.engines import places_of, process_name
 from kvpoll.spec.invariants import Watch
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Requested, Stream, WritePosted, engine_of, is_of
+from kvpoll.spec.trace import Requested, Stepped, Stream, WritePosted, engine_of, is_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.machine import Machine, RoomMachine
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance, Request, Writer
 from kvpoll.statemachine.ranks.messages import AnyMessage, Destination, trace_name
 from kvpoll.statemachine.roles import Machines
@@ -197,6 +198,7 @@ class Host(Simulated):
         self.now = self.time_in(members)
         act(process, *arguments)
         self.finish()
+        self._keep_closed_publications()
         if self.alive != alive or self.epochs != epochs:
             members = tuple([(name, self.alive[name], self.epochs[name]) for name, _, _ in members])
         state = self.intern(process)
@@ -209,6 +211,19 @@ class Host(Simulated):
         while self.at_once:
             call = self.at_once.pop(0)
             call()
+
+    def _keep_closed_publications(self) -> None:
+        """Keep in the state the publications of a room that this step has left without a tombstone.
+
+        A state has no ``Receipts.recent``, but here nothing else shows that a message is late.
+        """
+        for event in self.events:
+            is_deletion = type(event) is Stepped and event.poll_after == "Absent"
+            if is_deletion and event.poll_before != "Retired":
+                rank = self.process.body.workers[event.node].rank
+                if isinstance(rank, Sender):
+                    receipts = rank.decodes.receipts
+                    receipts.doubtful |= dict.fromkeys(receipts.recent)
 
     def intern(self, process: Process) -> State:
         """Freeze a process, and return the one ``State`` object for its value."""

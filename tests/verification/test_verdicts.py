@@ -53,6 +53,20 @@ def test_a_failure_that_a_lookup_or_periodic_message_reports_is_no_counterexampl
     assert "L2" not in findings.passed
 
 
+@pytest.mark.slow
+def test_a_budget_that_loses_the_routers_messages_does_not_pass_the_wait_for_them():
+    findings = compared(Case("pull-lease", "vllm-0.32+lost-messages-stay-lost"))
+    assert "L1" in findings.simulated
+    assert compare.disagreements(findings) == []
+    assert "L1" in compared(Case("pull-lease", "vllm-0.32")).passed
+
+
+def test_an_abort_that_a_closed_publication_refuses_is_no_counterexample():
+    findings = compared(Case("write-unsettled", "reference+cleared-rooms-are-forgotten"))
+    assert findings.is_complete
+    assert compare.disagreements(findings) == []
+
+
 def test_an_explorer_that_drops_a_parameter_is_noticed(monkeypatch):
     def keeps_the_tables(translation):
         yield translation._aim("bootstrap_crash")
