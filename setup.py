@@ -17,6 +17,10 @@ for room in ("spec", "statemachine", "sim", "runtime", "reports"):
         folders[f"kvpoll.{room}"] = room
         packages += [f"kvpoll.{room}", *(f"kvpoll.{room}.{name}" for name in find_packages(room))]
 
+# For formats with "#", Python 3.11 and 3.12 need these functions of the stable ABI. Headers from
+# 3.13 on no longer select them, so a wheel that was built there would fail in the engines' Pythons.
+sized_functions = [(name, f"_{name}_SizeT") for name in ("PyArg_ParseTuple", "Py_BuildValue")]
+
 # Optional: without a compiler shm copies more slowly, which `kvpoll doctor` says, and the explorer
 # is slower.
 extensions = [
@@ -24,6 +28,7 @@ extensions = [
         "kvpoll." + source.removesuffix(".c").replace("/", "."),
         [source],
         depends=[str(header) for header in Path(source).parent.glob("*.h")],
+        define_macros=sized_functions,
         extra_compile_args=["-O3"],
         optional=True,
         py_limited_api=True,

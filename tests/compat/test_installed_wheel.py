@@ -53,6 +53,14 @@ def test_an_installed_wheel_reproduces_the_races(venv: Path, tmp_path: Path) -> 
     }
 
 
+@pytest.mark.slow
+def test_the_extensions_use_the_functions_that_every_python_has_for_sizes(venv: Path) -> None:
+    extensions = list(venv.glob("lib/*/site-packages/kvpoll/**/*.abi3.so"))
+    assert len(extensions) == 3
+    for extension in extensions:
+        assert not re.findall(rb"\0(PyArg_ParseTuple|Py_BuildValue)\0", extension.read_bytes())
+
+
 MYPY_CONFIG = """
 [mypy]
 strict = true

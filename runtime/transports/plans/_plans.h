@@ -183,7 +183,7 @@ static PyObject *check_plan(PyObject *module, PyObject *arguments) {
     }
     if (plan_fits(plan)) return Py_BuildValue("NL", capsule, (long long)plan->total);
     Py_DECREF(capsule);
-    Py_RETURN_NONE;
+    return Py_NewRef(Py_None); /* Py_RETURN_NONE of Python 3.12 omits the reference that 3.11 counts. */
 }
 
 static PyObject *plan_left(PyObject *module, PyObject *capsule) {

@@ -122,10 +122,11 @@ def check(python: Path, wheel: Path, folder: Path) -> None:
     listed = {name for names in never_ran.values() for name in names}
     unused = {"LeaksInOneStep.held.unused", "LeaksInOneStep.shut_down"}
     used = {"LeaksInOneStep.held", "LeaksInOneStep.decode", "Correct.decode"}
+    has_tracer = python.parents[1].name != "3.15"  # SlipCover has no build for it.
     expect(
         "the functions that the fuzzer's tracer lists as never run",
         listed & (used | unused),
-        unused,
+        unused if has_tracer else set(),
     )
 
 
