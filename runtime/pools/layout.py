@@ -179,6 +179,8 @@ class Layout:
     def __post_init__(self) -> None:
         if isinstance(self.layers, Integral):
             raise BadInput(f"KV layout: layers takes ids, such as range({self.layers})")
+        if isinstance(self.stamped, bool | str):
+            raise BadInput("KV layout: stamped takes a tuple of names, such as identity.STAMPED")
         # A list or an array would make the layout unhashable.
         object.__setattr__(self, "layers", tuple(map(int, self.layers)))
         object.__setattr__(self, "segments", tuple(map(int, self.segments)))

@@ -11,6 +11,12 @@ def test_a_count_in_place_of_the_layers():
         Layout(2, pages=8, page_tokens=4, heads=1, head_dim=8)
 
 
+@pytest.mark.parametrize("stamped", [True, "weights"])
+def test_a_flag_or_one_name_in_place_of_the_stamped_traits(stamped):
+    with pytest.raises(BadInput, match="stamped takes a tuple of names"):
+        Layout(range(2), pages=8, page_tokens=4, heads=1, head_dim=8, stamped=stamped)
+
+
 @pytest.mark.parametrize("payload", [b"", b"another"])
 def test_a_forgotten_payload_is_told_from_a_wrong_one(payload):
     with Stage() as stage:
