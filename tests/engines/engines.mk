@@ -23,7 +23,7 @@ else
 
 OWN := tests/engines/$(ENGINE)
 BOTH := tests/engines/both
-ADAPTER_FILES = $(BOTH)/test_patched_names.py $(BOTH)/test_configurations.py $(OWN)/test_*.py
+ADAPTER_FILES = $(patsubst %,$(BOTH)/test_%.py,patched_names configurations extensions) $(OWN)/test_*.py
 
 ifeq ($(ENGINE),vllm)
 ADAPTER_FILES += $(OWN)/fuzzing

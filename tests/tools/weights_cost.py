@@ -14,7 +14,7 @@ import hashlib
 import os
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 from unittest import mock
 
@@ -53,11 +53,11 @@ def timed(module: Any, name: str) -> list[float]:
     return times_s
 
 
-def start(model: str) -> Any:
-    """Start a decode engine in this process, on one thread."""
+def start(model: str, skipped: Sequence[str]) -> Any:
+    """Start a decode engine on one thread, which skips these checks."""
     from kvpoll.harness.servers import plain_cpu, vllm  # noqa: F401
 
-    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
+    # isort: split
     from vllm import LLM
     from vllm.config import KVTransferConfig
 
@@ -65,6 +65,7 @@ def start(model: str) -> Any:
         kv_connector="KvpollConnector",
         kv_connector_module_path="kvpoll.engines.vllm",
         kv_role="kv_consumer",
+        kv_connector_extra_config={"skip_checks": list(skipped)},
     )
     return LLM(
         model,
@@ -104,6 +105,7 @@ def main() -> None:
     parser.add_argument("model")
     parser.add_argument("way", choices=WAYS)
     given = parser.parse_args()
+    os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
     torch.set_num_threads(1)
     # Otherwise whoever reads a page first, kvpoll or the engine, is charged for the disk.
     checkpoints.of_files(checkpoints.ranges(given.model), {})
@@ -111,7 +113,7 @@ def main() -> None:
         tensors_s = timed(tensors, "sample")
         parameters_s = timed(parameters, "of_model")
         load_s = timed(tensors.Loaded, "_load")
-        engine = start(given.model)
+        engine = start(given.model, ["extensions"])
         print(
             f"start: {time.process_time():.1f} s; load_weights: {sum(load_s):.3f} s, of which "
             f"{sum(tensors_s):.3f} s for tensors; parameters: {sum(parameters_s):.3f} s"

@@ -59,7 +59,7 @@ OPTIONS: Final = (
     "stage",
 )
 
-CHECKS: Final = ("weights", "images")
+CHECKS: Final = ("weights", "extensions", "images")
 """What the option ``skip_checks`` may list."""
 
 HEALTHS: Final = ("liveness", "readiness")

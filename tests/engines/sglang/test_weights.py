@@ -45,6 +45,7 @@ from kvpoll.harness.workers.ports import free_port
 COUNT = 6
 SEEDS = count()
 DIFFERS = "layout_mismatch: weights of the model differs"
+EXTENDED = {"skip_checks": ["extensions"]}
 LORA = [
     "--enable-lora", "--lora-backend", "torch_native", "--max-lora-rank", "8",
     "--lora-target-modules", "q_proj", "k_proj", "v_proj",
@@ -370,7 +371,8 @@ def test_a_thread_that_a_custom_loader_has_left_cannot_write_unnoticed(
     loader = "engines.sglang.injected.late_writer.start"
     arguments = {"prefill": [*ADMIN_KEY, "--custom-weight-loader", loader]}
     signal = tmp_path / written
-    with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
+    more = {"options": EXTENDED, "arguments": arguments, "has_single": False}
+    with running(SGLangPair(model, tmp_path, **more)) as pair:
         signals = dict.fromkeys([str(signal), str(tmp_path / "never")], torch.ones(1))
         from_tensors(pair.prefill, signals, load_format=loader)
         from_disk(pair.prefill, model)
@@ -388,7 +390,8 @@ def test_a_row_of_the_first_stage_is_noticed_before_the_next_request(
 ) -> None:
     loader = "engines.sglang.injected.late_writer.start"
     arguments = {"prefill": [*ADMIN_KEY, "--custom-weight-loader", loader, "--pp-size", "2"]}
-    with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
+    more = {"options": EXTENDED, "arguments": arguments, "has_single": False}
+    with running(SGLangPair(model, tmp_path, **more)) as pair:
         signals = dict.fromkeys([str(tmp_path / "row"), str(tmp_path / "never")], torch.ones(1))
         from_tensors(pair.prefill, signals, load_format=loader)
         from_disk(pair.prefill, model)

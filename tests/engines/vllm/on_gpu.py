@@ -156,7 +156,9 @@ def test_layers_that_differ_only_in_their_heads_are_resharded(start, known_to, m
         # these ranks share one thread
         monkeypatch.setattr("kvpoll.engines.weights.tensors.Loaded.join", lambda *_: None)
     case = Case(layers_with(2, 2, 2, 1, known_to=known_to), "llama", (1, 2))
-    assert not wrong_after_a_request(start(case, group_by_heads=True))
+    # With a model, the test's rank counts as a worker class of the operator's.
+    pair = start(case, group_by_heads=True, skip_checks=["extensions"])
+    assert not wrong_after_a_request(pair)
 
 
 def test_without_the_option_such_layers_stay_in_one_group(start, caplog):

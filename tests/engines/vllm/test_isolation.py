@@ -80,7 +80,7 @@ def fleet(
         "kv_connector": "KvpollConnector",
         "kv_connector_module_path": "engines.vllm.injected.updating_connector",
     }
-    config[EXTRA] = {"bootstrap": "127.0.0.1:0", **options}
+    config[EXTRA] = {"bootstrap": "127.0.0.1:0", "skip_checks": ["extensions"], **options}
     extension = ["--worker-extension-cls", "engines.vllm.injected.updating_connector.Extension"]
     with (
         running(found),

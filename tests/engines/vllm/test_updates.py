@@ -32,6 +32,7 @@ FLAGS = [
     "--weight-transfer-config",
     '{"backend": "nccl"}',
 ]
+EXTENDED = {"skip_checks": ["extensions"]}
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +50,7 @@ def servers(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[V
             model,
             folder,
             "engines.vllm.injected.updating_connector:KvpollConnector",
-            None,
+            EXTENDED,
             "fail",
             flags,
         )
@@ -232,7 +233,7 @@ def test_a_row_of_the_first_stage_is_noticed_before_the_next_request(
 ) -> None:
     flags = {"prefill": [*FLAGS, "--pipeline-parallel-size", "2"], "decode": FLAGS}
     connector = "engines.vllm.injected.updating_connector:KvpollConnector"
-    with running(VLLMPair(model, tmp_path, connector, None, "fail", flags)) as pair:
+    with running(VLLMPair(model, tmp_path, connector, EXTENDED, "fail", flags)) as pair:
         rpc(pair.prefill, "start_writer", signal=str(tmp_path / "row"))
         post(pair.prefill, route)
         assert is_served(pair)
@@ -296,7 +297,7 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         published,
         tmp_path,
         "engines.vllm.injected.updating_connector:KvpollConnector",
-        None,
+        EXTENDED,
         "fail",
         flags,
     )
@@ -344,7 +345,7 @@ def test_a_direct_write_on_one_rank_counts_for_the_whole_server(
 ) -> None:
     connector = "engines.vllm.injected.updating_connector:KvpollConnector"
     flags = {"prefill": [*FLAGS, "--tensor-parallel-size", "2"]}
-    with running(VLLMPair(model, tmp_path, connector, None, "fail", flags)) as pair:
+    with running(VLLMPair(model, tmp_path, connector, EXTENDED, "fail", flags)) as pair:
         rpc(pair.prefill, "get_model_inspection")
         assert is_served(pair)
         rpc(pair.prefill, "change_one_value")

@@ -149,7 +149,7 @@ class Manager(BaseKVManager):
         self.updates = Updates(self.weights, before=self._before_update, after=self._after_update)
         self.updates.set_version(getattr(get_serving(), "weight_version", None))
         self._memory_saver = MemorySaver(self.updates)
-        self.updates.probe_if_extended(server_args, self._memory_saver.has_weights)
+        self.updates.follow_extensions(given, server_args, self._memory_saver.has_weights)
         self._earlier_dp_ranks: dict[str, int] = {}
         self._has_undescribed_adapters = bool(server_args.enable_lora or server_args.lora_paths)
 

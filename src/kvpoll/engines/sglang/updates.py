@@ -10,19 +10,20 @@ from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import ContinueGenerationReqInput, FlushCacheReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
-from kvpoll.engines.weights import direct_writes, ranks, stamps, tensors
+from kvpoll.engines.weights import direct_writes, extensions, ranks, stamps, tensors
 
 if TYPE_CHECKING:
     import torch
@@ -109,6 +110,18 @@ def _take_adapter_tensor(
     return take(adapter, name, tensor, *args, **kwargs)
 
 
+def _extensions_of(server_args: ServerArgs) -> list[str]:
+    """Describe the operator's code that runs in a scheduler."""
+    listed = envs.SGLANG_PLUGINS.get()
+    chosen = [name.strip() for name in listed.split(",")] if listed else None
+    found = extensions.plugins("sglang.srt.plugins", "SGLANG_PLUGINS", chosen)
+    if server_args.custom_weight_loader:
+        found.append("--custom-weight-loader")
+    if server_args.forward_hooks:
+        found.append("--forward-hooks")
+    return found
+
+
 def _moves_experts(server_args: ServerArgs) -> bool:
     """Return whether SGLang rewrites the experts' parameters while it serves."""
     is_paged = getattr(server_args, "enable_paged_experts", False)
@@ -148,11 +161,14 @@ class Updates:
             found |= dict.fromkeys((hooks.LOAD_LORA, hooks.LOAD_LORA_TENSORS), self._load_adapter)
         return found
 
-    def probe_if_extended(self, server_args: ServerArgs, is_resident: Callable[[], bool]) -> None:
-        """Look for direct writes if the scheduler runs a plugin or a loader of the operator's."""
+    def follow_extensions(
+        self, given: Mapping[str, Any], server_args: ServerArgs, is_resident: Callable[[], bool]
+    ) -> None:
+        """Look for direct writes if the scheduler has extensions. Raises BadInput by default."""
+        found = _extensions_of(server_args)
         model, loaded = served(is_draft=False)
-        has_plugins = direct_writes.has_plugins_of_others("sglang.srt.plugins")
-        if model is not None and (has_plugins or server_args.custom_weight_loader):
+        if model is not None and found:
+            extensions.check(given, found)
             self._weights.probe = direct_writes.Probe(
                 model, loaded, is_resident, moves_experts=_moves_experts(server_args)
             )

@@ -77,7 +77,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.arg_groups.fields.exec_:ExecMoe", "enable_paged_experts", since="0.5.23"),
         Use("srt.arg_groups.fields.lora:Lora", "enable_lora lora_paths"),
         Use("srt.arg_groups.fields.model:Model", "custom_weight_loader download_dir load_format"),
-        Use("srt.arg_groups.fields.observability:Observability", "enable_metrics"),
+        Use("srt.arg_groups.fields.observability:Observability", "enable_metrics forward_hooks"),
         Use(
             "srt.arg_groups.fields.parallel:Parallel",
             "nnodes node_rank dist_init_addr load_balance_method dwdp_size",
@@ -330,6 +330,7 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.model_loader.loader", "load_weights"),
     ],
     "following updates of the weights": [
+        Use("srt.environ:Envs", "SGLANG_PLUGINS"),
         Use("srt.managers.io_struct:CheckWeightsReqInput", "action"),
         Use("srt.managers.io_struct:UpdateWeightVersionReqInput", "new_version"),
         Use(

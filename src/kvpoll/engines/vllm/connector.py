@@ -173,7 +173,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.sends, self.loads = self._make_planners()
         self.kernels = QueuedKernels(vllm_config, self.groups, self.scheduler)
         if core is not None:
-            weights.follow_engine_core(core)
+            weights.follow_engine_core(core, self.extra)
             prompts.digest_in_input_thread(core, self.kv_role, held_back)
             health.answer_in_engine_core(core, self.extra)
         elif role is KVConnectorRole.SCHEDULER:

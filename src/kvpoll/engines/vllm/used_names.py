@@ -284,6 +284,7 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.worker.worker_base:WorkerWrapperBase", "init_device vllm_config"),
     ],
     "following updates of the weights": [
+        Use("config.parallel:ParallelConfig", "worker_extension_cls"),
         Use("config.vllm:VllmConfig", "weight_transfer_config"),
         Use("config.weight_transfer:WeightTransferConfig", "backend"),
         Use(
@@ -291,7 +292,9 @@ USES: Final[dict[str, list[Use]]] = {
             "_plan_metadata",
             since="0.34",
         ),
+        Mention("envs", "VLLM_PLUGINS"),
         Use("v1.engine.core:EngineCore", "set_weight_version reset_prefix_cache resume_scheduler"),
+        Mention("v1.engine.core_client", "InprocClient"),
         Use(
             "v1.worker.gpu_worker:Worker",
             "reload_weights init_weight_transfer_engine start_weight_update "

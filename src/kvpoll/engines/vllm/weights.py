@@ -6,9 +6,9 @@
   if the backend passes them all to ``load_weights``.
 * Any other ``collective_rpc``: the parameters' checksums are compared before and after it. A direct
   write on any rank makes the weights unknown.
-* A thread or another process: after such an RPC, and with a worker class or plugin of the
-  operator's, transfers check a piece of each matrix, and all values in turn. All are checked at
-  once when the prefix cache is reset, or the server resumes.
+* A thread or another process: ``extensions`` refuses the code that could start one, by default.
+  With such code, and after such an RPC, transfers check a piece of each matrix, and all values in
+  turn. All are checked at once when the prefix cache is reset, or the server resumes.
 * Sleep at level 2: the weights are unknown until they are loaded again.
 * A new weight version: the engine core passes it on to the workers.
 * Loading a LoRA adapter: its files are sampled, and count if they stay the same during the load.
@@ -19,20 +19,22 @@ from __future__ import annotations
 import functools
 import json
 import os
-from collections.abc import Callable, Mapping
+import traceback
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
+from vllm import envs
 from vllm.distributed import parallel_state
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import plugin, releases
 from kvpoll.engines.vllm.patches import AFTER_WRITES, FOLLOWED, PATCHES
-from kvpoll.engines.weights import checkpoints, direct_writes, stamps, tensors
+from kvpoll.engines.weights import checkpoints, direct_writes, extensions, stamps, tensors
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
@@ -114,9 +116,10 @@ class Updates:
                 PATCHES.around(self._worker, f"Worker.{name}", getattr(self, name))
         if self._lora_manager is not None:
             PATCHES.around(self._lora_manager, "WorkerLoRAManager.add_adapter", self._add_adapter)
-        is_own_worker = not type(worker).__module__.startswith("vllm.")
-        if is_own_worker or direct_writes.has_plugins_of_others("vllm.general_plugins"):
-            self._expect_direct_writes()
+        found = _extensions_of(worker, config)
+        if model is not None and found:
+            extensions.check(given, found)
+            self.expect_direct_writes()
 
     def _weights_of(
         self, given: Mapping[str, Any], model: torch.nn.Module | None, model_config: ModelConfig
@@ -316,7 +319,7 @@ class Updates:
         """Return whether the RPC has written parameters directly."""
         audit = self.weights.loaded.audit
         self.weights.loaded.audit = None
-        self._expect_direct_writes()  # It may have started a thread, or shared the memory.
+        self.expect_direct_writes()  # It may have started a thread, or shared the memory.
         if audit is None:
             return False
         audit.close()
@@ -327,7 +330,8 @@ class Updates:
         self.weights.overwritten()
         self.weights.restart_probe()
 
-    def _expect_direct_writes(self) -> None:
+    def expect_direct_writes(self) -> None:
+        """Accept the present values, and look for writes from now on."""
         model = self._worker.get_model()
         if self.weights.probe is not None:
             self.weights.restart_probe()
@@ -351,6 +355,41 @@ class Updates:
         return [self.weights] if self.weights.draft is None else [self.weights, self.weights.draft]
 
 
+def _extensions_of(worker: Worker, config: VllmConfig) -> list[str]:
+    """Describe the operator's code that a worker has from its start."""
+    found = extensions.plugins("vllm.general_plugins", "VLLM_PLUGINS", envs.VLLM_PLUGINS)
+    if not _is_of_vllm(type(worker)):
+        found.append(f"--worker-cls {type(worker).__name__}")
+    if name := config.parallel_config.worker_extension_cls:
+        found.append(f"--worker-extension-cls {name}")
+    return found
+
+
+def _sends_code(
+    method: object,
+    timeout: float | None = None,
+    args: Iterable[object] = (),
+    kwargs: Mapping[str, object] | None = None,
+) -> bool:
+    """Return whether an RPC with these arguments takes a function of the operator's to the workers.
+
+    A method in bytes is a pickled function.
+    """
+    sent = [method, *args, *(kwargs or {}).values()]
+    has_function = any(callable(each) and not _is_of_vllm(each) for each in sent)
+    return has_function or isinstance(method, bytes)
+
+
+def _is_in_operators_process() -> bool:
+    """Return whether the engine core is being created in a program, which can reach the model."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
+    return any(type(caller).__name__ == "InprocClient" for caller in callers)
+
+
+def _is_of_vllm(code: object) -> bool:
+    return str(getattr(code, "__module__", "")).startswith("vllm.")
+
+
 def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
     """Raise BadInput, because this object of vLLM, which updates the weights, was not found.
 
@@ -365,8 +404,11 @@ def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
     logger.warning("%s", problem)
 
 
-def follow_engine_core(core: EngineCore) -> None:
-    """Tell the workers about the calls of vLLM's ``EngineCore`` that concern their weights."""
+def follow_engine_core(core: EngineCore, given: Mapping[str, Any]) -> None:
+    """Tell the workers about the calls of vLLM's ``EngineCore`` that concern their weights.
+
+    Call it while the core is being created. Raises BadInput.
+    """
 
     def call_workers(name: str, *arguments: object) -> list[Any]:
         with logged("following the weights"):
@@ -374,10 +416,12 @@ def follow_engine_core(core: EngineCore) -> None:
         return []
 
     def collective_rpc(
-        call: Callable[..., object], method: object, *args: object, **kwargs: object
+        call: Callable[..., object], method: object, *args: Any, **kwargs: Any
     ) -> object:
         if method in FOLLOWED or method in WITHOUT_DEVICE:
             return call(method, *args, **kwargs)
+        if _sends_code(method, *args, **kwargs):
+            extensions.check(given, ["a function in collective_rpc or apply_model"])
         call_workers("before_rpc")
         try:
             return call(method, *args, **kwargs)
@@ -394,6 +438,9 @@ def follow_engine_core(core: EngineCore) -> None:
         call_workers("look_for_writes")
         return call(*args, **kwargs)
 
+    if _is_in_operators_process():
+        extensions.check(given, ["a program that runs the engine in its own process"])
+        call_workers("expect_direct_writes")
     PATCHES.around(core, "EngineCore.collective_rpc", collective_rpc)
     for name in AFTER_WRITES:
         PATCHES.around(core, f"EngineCore.{name}", look_for_writes)

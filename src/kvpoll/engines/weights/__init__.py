@@ -11,7 +11,8 @@ Each tensor has a *sample* of a few values, which is all that a peer of 0.9.0 co
 * ``checksums`` sums it, and ``ranks`` lets the ranks share that work.
 * ``corners`` samples the model's parameters, and ``parameters`` sums them, for loaders that bypass
   that method.
-* ``direct_writes`` notices other code that writes the parameters later.
+* ``extensions`` refuses other code that could write the parameters later. Where the operator allows
+  it, ``direct_writes`` looks for such writes.
 * ``digests`` reduces all that to one digest for each part of the model.
 * ``stamps`` follows updates, and makes the stamps. Start reading there.
 * ``comparison`` has the contents of a stamp, and decides whether two agree.

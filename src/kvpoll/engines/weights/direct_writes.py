@@ -15,7 +15,6 @@ import math
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
-from importlib.metadata import entry_points
 from typing import Final, NamedTuple
 
 import torch
@@ -298,13 +297,6 @@ class Probe:
             return b""
         with self._stream.until_done():
             return torch.cat(pieces).cpu().numpy().tobytes()
-
-
-def has_plugins_of_others(group: str) -> bool:
-    """Return whether an engine's group of entry points has more than its own and kvpoll's."""
-    engine = group.partition(".")[0]
-    packages = {point.module.partition(".")[0] for point in entry_points(group=group)}
-    return bool(packages - {engine, "kvpoll"})
 
 
 def _layer_of(name: str) -> str:
