@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import functools
 import os
 import socket
 import threading
@@ -74,7 +75,7 @@ class MooncakeAgent:
     def __init__(self, host: str, protocol: str, device: str) -> None:
         module = load_engine("mooncake.engine", "mooncake")
         listeners_before = listeners()
-        self._engine = module.TransferEngine()
+        self._engine = _with_weak_references(module.TransferEngine)()
         self._open_segment = _native_method(
             module, OPEN_SEGMENT, ctypes.c_int64, ctypes.POINTER(_String)
         )
@@ -267,6 +268,15 @@ class MooncakeAgent:
             raise TransportError(
                 f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}"
             ) from None
+
+
+@functools.cache
+def _with_weak_references(engine_class: type) -> Callable[[], Any]:
+    """Return a subclass, so that ``close`` can see the engine's end through a weak reference.
+
+    From Mooncake 0.3.15 on, the class itself allows none.
+    """
+    return type(engine_class.__name__, (engine_class,), {})
 
 
 @contextlib.contextmanager

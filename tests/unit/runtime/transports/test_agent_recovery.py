@@ -13,6 +13,7 @@ from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transports.agents import agent_peer, nics
+from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.mooncake import transport as mooncake
 from kvpoll.runtime.transports.plans.parts import Part
 from kvpoll.runtime.transports.writing.writer_thread import Broken
@@ -176,6 +177,27 @@ class FlakyMooncake:
 
     def get_batch_transfer_status(self, batches):
         return -1
+
+
+class MooncakeWithoutWeakReferences:
+    """As the bindings are from 0.3.15 on."""
+
+    __slots__ = ()
+    initialize = FlakyMooncake.initialize
+
+    def get_rpc_port(self):
+        return None
+
+
+def test_mooncake_closes_only_when_nothing_else_holds_its_engine(monkeypatch):
+    library = SimpleNamespace(TransferEngine=MooncakeWithoutWeakReferences)
+    monkeypatch.setitem(sys.modules, "mooncake.engine", library)
+    agent = mooncake.MooncakeAgent("127.0.0.1", "tcp", "")
+    held = agent._engine
+    with pytest.raises(TransportError, match="still referenced"):
+        agent.close()
+    del held
+    agent.close()
 
 
 def test_mooncake_reports_a_batch_whose_first_submission_has_failed(monkeypatch):
