@@ -19,6 +19,7 @@ _TCP_INFO: Final = struct.Struct("B23xI24xI88xI")
 """The places of ``_TcpInfo``'s fields in Linux's ``tcp_info``."""
 _ACCEPT_LIMIT: Final = struct.pack("ll", 0, 20_000)
 """20 ms, as a timeval. A thread that accepts looks this often whether it should end."""
+_DIAL_LIMIT_S: Final = 1.0
 
 
 class _TcpInfo(NamedTuple):
@@ -118,4 +119,10 @@ def diverted(port: int, host: str) -> Iterator[int]:
     ) as unknown:
         unknown.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _ACCEPT_LIMIT)
         os.dup2(unknown.fileno(), listeners()[port], inheritable=False)
-        yield unknown.getsockname()[1]
+        new_port = unknown.getsockname()[1]
+        # A thread that is already in poll() keeps the old socket open, and only that can wake it.
+        # It then looks at the new socket, and sleeps on unless a connection is waiting there.
+        for each in (new_port, port):
+            with contextlib.suppress(OSError):  # No thread was waiting, so the old one is closed.
+                socket.create_connection((host, each), _DIAL_LIMIT_S).close()
+        yield new_port
