@@ -86,8 +86,8 @@ class MooncakeTransport(TwoPathTransport):
     """One process's side of Mooncake.
 
     * host, advertise: peers are given ``advertise``, or else ``host``.
-    * protocol, device: as ``TransferEngine.initialize`` takes them. ``device`` may be a table from
-      a GPU's number to its NICs.
+    * protocol, device: as ``TransferEngine.initialize`` takes them, but "tcp" counts as "rdma".
+      ``device`` may be a table from a GPU's number to its NICs.
     * nics: like ``device``, but checked; see ``agents.nics.of_gpu``.
     * allow_all_interfaces: start although the engine's ports are open to other machines.
     * fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``.
@@ -135,7 +135,9 @@ class MooncakeTransport(TwoPathTransport):
         if not allow_all_interfaces:
             refuse_open_interfaces()
         self._host = resolve(advertised(host, advertise))
-        self._protocol = protocol
+        # With "rdma", every release finds the best link by itself. "tcp" meant the same until
+        # 0.3.15, which would then use TCP where this transport expects RDMA or NVLink.
+        self._protocol = "rdma" if protocol == "tcp" else protocol
         self._device_option = device
         self._wanted_nics = nics
         self._device = ""  # This rank's NICs, which depend on the GPU of its memory.
@@ -222,11 +224,11 @@ class MooncakeTransport(TwoPathTransport):
             return "TCP"
         if not self.reaches_host:
             return "NVLink"
-        return "RDMA" if self._protocol in ("tcp", "rdma") else self._protocol
+        return "RDMA" if self._protocol == "rdma" else self._protocol
 
     def _uses_tcp(self) -> bool:
         # Mooncake falls back to TCP when it finds no NIC, also with the protocol "rdma".
-        has_no_other = self.reaches_host and not self._nics and self._protocol in ("tcp", "rdma")
+        has_no_other = self.reaches_host and not self._nics and self._protocol == "rdma"
         return has_no_other or "MC_FORCE_TCP" in os.environ
 
     def _write_hazard(self) -> str | None:
@@ -249,7 +251,7 @@ class MooncakeTransport(TwoPathTransport):
             return Mapper("Mooncake's NVLink")
         if named := [name for name in MAPPING if name in os.environ]:
             return Mapper(f"Mooncake's {named[0]}")
-        if self._protocol not in ("tcp", "rdma"):
+        if self._protocol != "rdma":
             return Mapper(f"Mooncake's protocol {self._protocol}")
         if all(each.kind == "host" for each in regions) or "MC_FORCE_TCP" in os.environ:
             return None

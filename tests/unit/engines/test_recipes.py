@@ -153,11 +153,14 @@ def test_nixl_is_given_the_nics_of_its_gpu(monkeypatch, caplog, variables, liste
 )
 def test_mooncake_is_given_its_nics_without_spaces(monkeypatch, variables, listed):
     os.environ.update(variables)
-    monkeypatch.setitem(sys.modules, "mooncake.engine", library := mock.Mock())
+    initialize = mock.Mock()
+    library = mock.Mock(TransferEngine=type("TransferEngine", (), {"initialize": initialize}))
+    monkeypatch.setitem(sys.modules, "mooncake.engine", library)
     made = make("mooncake", "d", 0, print, print, nics=TABLE["1"], allow_all_interfaces=True)
     with closing(made), pytest.raises(TransportError, match="does not start"):
         made.register([zeros(64)])
-    assert library.TransferEngine().initialize.call_args.args[-1] == listed
+    # With "tcp", Mooncake 0.3.15 would ignore those NICs.
+    assert initialize.call_args.args[-2:] == ("rdma", listed)
 
 
 def test_rdma_counters_are_in_words_of_four_bytes(tmp_path):
