@@ -42,6 +42,6 @@ def check(given: Mapping[str, Any], found: Sequence[str]) -> None:
     if found and ACCEPTED_BY.isdisjoint(given.get("skip_checks", ())):
         raise BadInput(
             f"kvpoll cannot see every write of the weights by an extension ({'; '.join(found)}). "
-            "If it writes them only through the engine's update calls, or you flush the prefix "
-            'cache after each write, add "extensions" to the option skip_checks on this server'
+            'To allow it, add "extensions" to the option skip_checks on this server. If it writes '
+            "parameters directly, also follow the steps in docs/weights.md"
         )
