@@ -136,15 +136,15 @@ class FencingParty(Party):
         pytest.MonkeyPatch().setattr(MooncakeAgent, "_end_handshakes", lambda agent, port: None)
 
     def open_generation(self, generation: int) -> bytes:
-        self._made.open_generation(generation)
-        return self._made.invite(WRITER, Incarnation(1, generation, 1), generation)
+        self._transport.open_generation(generation)
+        return self._transport.invite(WRITER, Incarnation(1, generation, 1), generation)
 
     def close_generation(self, generation: int) -> None:
-        self._made.close_generation(generation)
+        self._transport.close_generation(generation)
         self.blank()
 
     def generations_closed(self, below: int) -> None:
-        self._made.generations_closed(OWNER, 1, below)
+        self._transport.generations_closed(OWNER, 1, below)
 
 
 def build_party(report: Report, suite: type[OverRdma]) -> FencingParty:
