@@ -1,6 +1,7 @@
 """The engine on one host of ``host_network``. It starts with the code in docs/deployment.md."""
 
 import ctypes
+import faulthandler
 import re
 import threading
 from pathlib import Path
@@ -120,6 +121,12 @@ class HostEngine(Engine):
 
     def health(self):
         return self.endpoint.health()
+
+    def describe(self):
+        """Return the health and the open requests as text. The threads' stacks go to the log."""
+        faulthandler.dump_traceback()
+        transfers = [request.transfer.describe() for request in self.requests.values()]
+        return "\n".join([str(self.health()), *transfers])
 
     def generation(self):
         """Return the generation of decode's newest agent."""

@@ -113,7 +113,11 @@ class Soak:
             self.collect()
             return len(self.live) < count
 
-        until(are_fewer, lambda: f"stuck: {self.live}")
+        until(are_fewer, self._describe_stall)
+
+    def _describe_stall(self):
+        states = (f"{side}:\n{host.call('describe')}" for side, host in self.hosts.items())
+        return "\n".join([f"the end of the requests {self.live}", *states])
 
     def serve(self, count):
         """Admit this many requests. The last of them are still in flight afterwards."""

@@ -2,6 +2,7 @@
 messages.
 """
 
+import logging
 import os
 import signal
 import time
@@ -46,6 +47,7 @@ class Engine(host_engine.HostEngine):
 
     def __init__(self, *arguments: Any) -> None:
         tune_nixl()
+        logging.basicConfig(format="%(asctime)s %(message)s")
         super().__init__(*arguments)
         self.stepped_s, self.stall_s = time.monotonic(), 0.0
 
