@@ -47,6 +47,7 @@ class Engine(host_engine.HostEngine):
 
     def __init__(self, *arguments: Any) -> None:
         tune_nixl()
+        # kvpoll's warnings go to the host's log, with their time, to explain a failed run.
         logging.basicConfig(format="%(asctime)s %(message)s")
         super().__init__(*arguments)
         self.stepped_s, self.stall_s = time.monotonic(), 0.0
