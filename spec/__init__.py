@@ -8,7 +8,7 @@ them. ``faults.toml`` lists the faults that can be injected. ``invariants`` chec
 This package imports no other part of kvpoll, and uses no clock, randomness or threads.
 """
 
-RELEASE = "0.10.0"
+RELEASE = "0.11.0"
 """This is kvpoll's version, and also ``kvpoll.__version__``.
 
 It is here because ranks report it to their peers.
