@@ -16,8 +16,8 @@ from kvpoll.spec.source import BadInput
 ACCEPTED_BY: Final = frozenset({"extensions", "weights"})
 """Either of these in the option ``skip_checks`` allows extensions."""
 
-HARMLESS_PLUGINS: Final = ("dynamo_nixl_telemetry",)
-"""Every Dynamo worker loads this plugin, which only sets environment variables."""
+HARMLESS_PLUGINS: Final = ("dynamo_nixl_telemetry", "vllm-router-kv-aware")
+"""Dynamo's only sets environment variables, and vllm-router's reports the layout of the cache."""
 
 
 def plugins(group: str, variable: str, chosen: Collection[str] | None) -> list[str]:
