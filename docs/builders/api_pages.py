@@ -55,7 +55,7 @@ INTERNAL: Final = {
     "Endpoint": "do last_status status",
     "Transfer": "__init__ call_back give_back move pages_out refuse show",
     "DecodeTransfer": "has_expected_payload",
-    "Layout": "geometry groups outline page_list_of rank_groups short_rows_bytes with_payload_room",
+    "Layout": "geometry groups outline page_list_of rank_groups with_payload_room",
     "KVPool": "all_on_device beside_model",
 }
 """By class, the methods that only kvpoll itself calls."""

@@ -14,7 +14,7 @@ from kvpoll.runtime.bootstrap.rows import Coordinate, Topology
 from kvpoll.runtime.control.messages import FitQuery, Ping, as_command
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.lookups import listing_of, plan_of
-from kvpoll.runtime.hosting.releases import QUESTION, UNREPORTED, refusal
+from kvpoll.runtime.hosting.releases import prefill_refusal
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.source import BadInput
@@ -68,13 +68,16 @@ def _look_up(client: BootstrapClient, place: Coordinate, allowed: AllowedPrefill
     listing = listing_of(listed)
     if listing.problem is not None:
         raise BadInput(f"{client.address}: {listing.problem.reason}")
+    too_old = prefill_refusal(listing.features)
+    if too_old is not None:
+        raise BadInput(f"{client.address}: {escaped(too_old)}")
     return listing
 
 
 class RoundTrips:
     """Pings ranks from the endpoint's own port, so that an answer proves both directions.
 
-    Each rank also compares decode's layout and transport with its own, and reports its release.
+    Each rank also compares decode's layout and transport with its own.
     Only ``problem`` runs in the caller's thread, and all else in the endpoint's.
     """
 
@@ -82,8 +85,6 @@ class RoundTrips:
         self._host = host
         self._addresses = {name: str(rank.address) for name, rank in ranks.items()}
         self._awaits_fit = set(ranks)
-        self._unreported = set(ranks)
-        self._heard_before: dict[str, object] = {}
         self._polls = 0
         self._problem: str | None = "this endpoint is closed, or a callback blocks its thread"
         self._is_over = threading.Event()
@@ -99,21 +100,13 @@ class RoundTrips:
 
     def _start(self) -> None:
         self._host.fit_listeners.append(self._take_fit)
-        for name, address in self._addresses.items():
-            self._heard_before[name] = self._host.plane.last_received(name, address)
         self._poll()
 
     def _poll(self) -> None:
         if self._is_over.is_set():
             return
         plane = self._host.plane
-        too_old = self._check_releases()
-        if too_old is not None:
-            self._end(too_old)
-            return
-        silent = [
-            name for name in self._addresses if name in self._awaits_fit or name in self._unreported
-        ]
+        silent = [name for name in self._addresses if name in self._awaits_fit]
         if not silent:
             self._end(None)
             return
@@ -121,36 +114,16 @@ class RoundTrips:
             f"the rank at {self._addresses[silent[0]]} does not answer to {plane.endpoint}; "
             "check that it is up, and the settings host and advertise of both sides"
         )
-        if silent[0] in self._unreported and self._has_answered(silent[0]):
-            self._problem = refusal("prefill", UNREPORTED)
         if self._polls % POLLS_A_PING == 0:
             for name in silent:
                 self._ping(name, self._addresses[name])
         self._polls += 1
 
-    def _has_answered(self, name: str) -> bool:
-        heard = self._host.plane.last_received(name, self._addresses[name])
-        return heard != self._heard_before[name]
-
-    def _check_releases(self) -> str | None:
-        """Take the releases that have been reported. Returns why one is refused, or None."""
-        for name in sorted(self._unreported):
-            heard = self._host.plane.last_received(name, self._addresses[name])
-            release = None if heard is None else self._host.releases.reported(name, epoch=heard[0])
-            if release is not None and self._has_answered(name):
-                self._unreported.remove(name)
-                if problem := refusal("prefill", release):
-                    return escaped(problem)
-        return None
-
     def _ping(self, name: str, address: str) -> None:
         plane = self._host.plane
-        if name in self._unreported:
-            plane.send(address, name, None, QUESTION)
         plane.send(address, name, None, Ping(0))
-        if name in self._awaits_fit:
-            query = FitQuery(self._host.pool.layout.to_bytes(), self._host.transport.name)
-            plane.send(address, name, None, as_command(query))
+        query = FitQuery(self._host.pool.layout.to_bytes(), self._host.transport.name)
+        plane.send(address, name, None, as_command(query))
         plane.is_refused(address)  # This counts the handshakes since the last ping.
         if plane.is_rejected(address):
             self._end(f"the rank at {address} rejects this rank's secret; give both the same one")
@@ -160,7 +133,7 @@ class RoundTrips:
             return
         self._awaits_fit.remove(name)
         if problem is not None:
-            self._end(self._check_releases() or escaped(problem))
+            self._end(escaped(problem))
 
     def _end(self, problem: str | None) -> None:
         self._problem = problem

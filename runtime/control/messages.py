@@ -34,13 +34,10 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.mapping import Sizes
 
 VERSION: Final = 5
-GIVES_RECEIPTS: Final = "gives_receipts"
 RUNS: Final = "release="
-ASSUMED: Final = ("asks_before_writing", "sees_stalls", "takes_digests", "checks_fit")
-"""Every peer that is served has these features. Only a decode of 0.9.0 looks for them."""
 
-FEATURES: Final = (RUNS + RELEASE, GIVES_RECEIPTS, *ASSUMED)
-"""A prefill rank registers its release, and what that adds to the wire version."""
+FEATURES: Final = (RUNS + RELEASE, "gives_receipts")
+"""A prefill rank registers its release. A decode of 0.10.0 also requires the second feature."""
 
 _OURS: Final = b"KVP" + bytes([VERSION])
 
@@ -136,8 +133,7 @@ class AskingMetadata(Metadata, frozen=True, tag=11):
 
 
 class NumberedMetadata(Metadata, frozen=True, tag=12):
-    """``Metadata`` whose Success must be a ``StatusWithReceipt``. Only for ranks that register
-    ``GIVES_RECEIPTS``.
+    """``Metadata`` whose Success must be a ``StatusWithReceipt``.
 
     publication: the number of these pages. digest_bytes: how much of its payload the writer
     returns. writer_sizes: the parallel sizes that decode takes prefill to have. asks_first: as for

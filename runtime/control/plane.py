@@ -395,11 +395,6 @@ class ControlPlane:
         since = self._clock() - CHANNEL_BUSY_S
         return [reason for reason in BOUNDS if self._dropped.get(reason, since) > since]
 
-    def last_received(self, node: str, endpoint: str) -> tuple[int, int] | None:
-        """Return the epoch and the serial of a peer's latest message, if it has sent any."""
-        sender = self._senders.get((node, endpoint))
-        return None if sender is None else (sender.epoch, sender.serial)
-
     def serial_of(self, endpoint: str) -> int:
         """The serial of the last message that was sent to an endpoint; for a trace."""
         channel = self._channels.get(endpoint)

@@ -6,8 +6,6 @@ shows that a rank exists and has the secret. Until then:
 * Few such ranks are contacted at a time, since each takes sockets and heartbeats.
 * Over a one-sided transport, the addresses of decode's pages stay here. A rank that never got them
   cannot write, so a failed request's pages are free without its acknowledgement.
-* Over any transport they stay here if the rank has not registered its release. Such a rank has
-  answered only once that is known (``releases.py``).
 
 To the protocol, this is a network that delays a message, and loses it if the request has failed.
 """
@@ -34,10 +32,13 @@ class FirstContacts:
     """Holds the unanswered peers of a decode rank. Only the loop's thread may use it.
 
     send: sends a message that has waited.
+    withholds_pages: the transport is one-sided, so Metadata waits for the first answer.
     """
 
-    def __init__(self, send: Callable[[PeerInstance, Message], None]) -> None:
-        self._withheld: set[PeerInstance] = set()
+    def __init__(
+        self, send: Callable[[PeerInstance, Message], None], withholds_pages: bool
+    ) -> None:
+        self._withholds_pages = withholds_pages
         self._send = send
         self._waiting: dict[PeerInstance, deque[Message]] = {}
         self._by_replica: dict[tuple[str, int], set[PeerInstance]] = {}
@@ -48,10 +49,8 @@ class FirstContacts:
     def __contains__(self, peer: PeerInstance) -> bool:
         return peer in self._waiting
 
-    def add(self, peer: PeerInstance, withholds_pages: bool) -> None:
-        """Record that a rank is contacted for the first time, and whether Metadata waits for it."""
-        if withholds_pages:
-            self._withheld.add(peer)
+    def add(self, peer: PeerInstance) -> None:
+        """Record that a rank is contacted for the first time."""
         self._waiting[peer] = deque()
         self._by_replica.setdefault(_replica(peer.name), set()).add(peer)
 
@@ -64,7 +63,6 @@ class FirstContacts:
 
     def remove(self, peer: PeerInstance) -> deque[Message]:
         """Forget an unanswered peer, and return the messages that waited for it."""
-        self._withheld.discard(peer)
         replica = _replica(peer.name)
         self._by_replica[replica].remove(peer)
         if not self._by_replica[replica]:
@@ -86,7 +84,7 @@ class FirstContacts:
             # This process is about to end, and its aborts must leave with it.
             self._withdraw(peer, pair=None)
             self._send(peer, message)
-        elif waiting or (peer in self._withheld and isinstance(message, Metadata)):
+        elif waiting or (self._withholds_pages and isinstance(message, Metadata)):
             waiting.append(message)
         else:
             self._send(peer, message)
@@ -94,12 +92,12 @@ class FirstContacts:
     def withdraw_room(self, rank: Receiver, own: Incarnation) -> bool:
         """Drop a failed room's waiting Metadata. Returns whether no rank is left that may write."""
         room = rank.rooms.get(own.room)
-        if not self._withheld or room is None or room.incarnation != own:
+        if not self._withholds_pages or room is None or room.incarnation != own:
             return False
         may_write = room.local.contacted & ~room.local.drained
         for route in rank.others(room):
             peer = rank.peers.find(route.node, route.epoch)
-            if peer is not None and peer in self._withheld:
+            if peer is not None and peer in self._waiting:
                 self._withdraw(peer, own.pair)
                 may_write &= ~(1 << route.bit)
         return not may_write

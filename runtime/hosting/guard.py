@@ -14,7 +14,6 @@ from typing import NamedTuple
 import msgspec
 
 from kvpoll.runtime.bootstrap.rows import RankInfo
-from kvpoll.runtime.control.messages import GIVES_RECEIPTS
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system.threads import Thread
 from kvpoll.runtime.transports.capabilities import ReadPath, capabilities_of
@@ -110,9 +109,8 @@ class Guard:
         is_sliced: that rank would write only a slice of each token.
         """
         reads = self._can.reads
-        gives_receipts = GIVES_RECEIPTS in features
         if reads is None:
-            path = Path(can_offer=False, gives_receipts=gives_receipts)
+            path = Path(can_offer=False)
             reason = f"{self._transport.name} has one path"
             return DataPath(protection=protection(self.kind, path), reason=reason, path=path)
 
@@ -123,7 +121,6 @@ class Guard:
             may_be_mapped=mapper is not None,
             can_offer=can_offer,
             prefers_reads=reason_to_read is not None,
-            gives_receipts=gives_receipts,
         )
         if mapper is not None:
             reason = f"{mapper} could map the memory"

@@ -54,7 +54,14 @@ from kvpoll.statemachine.ranks.host import (
     Reply,
     Writer,
 )
-from kvpoll.statemachine.ranks.messages import Destination, Inquiry, Message, Metadata, trace_name
+from kvpoll.statemachine.ranks.messages import (
+    Abort,
+    Destination,
+    Inquiry,
+    Message,
+    Metadata,
+    trace_name,
+)
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
@@ -211,8 +218,11 @@ class Host:
         self._liveness = Liveness(self.loop, self.rank.peers)
         if self.capabilities.agents is not None:
             self.capabilities.agents.liveness = self._liveness
-        self._unanswered = FirstContacts(lambda peer, message: self._send(peer.name, peer, message))
-        self._gate = ReleaseGate(self.rank, self.loop, self._unanswered)
+        self._unanswered = FirstContacts(
+            lambda peer, message: self._send(peer.name, peer, message),
+            withholds_pages=self.transport.caps.one_sided,
+        )
+        self._gate = ReleaseGate(self.rank, self.loop)
         self.releases = self._gate.releases
         self.peer_watch: PeerWatch = PeerWatch(
             self.rank,
@@ -319,6 +329,8 @@ class Host:
         ):
             return
         if peer is not None and (not peer.has_ended or peer.answers_again):
+            if type(message) is Abort:
+                message = self._gate.readable(peer, message)
             encoded = self._codec.encode(peer, message)
             is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
             # A message may wait to share a frame, unless a trace must record whether it was sent.
@@ -416,9 +428,8 @@ class Host:
                 self.peer_watch.heard(peer)
                 if kind is wire.Pong:
                     self.releases.take_pong(peer)
-                has_left = kind is wire.Goodbye
-                if peer in self._unanswered and (has_left or peer not in self.releases.asked):
-                    self._unanswered.answered(peer, has_left)
+                if peer in self._unanswered:
+                    self._unanswered.answered(peer, has_left=kind is wire.Goodbye)
             elif kind in ASKS and is_for_rank:
                 peer = peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
             if kind is wire.Missed:
@@ -535,8 +546,7 @@ class Host:
         """Start to send heartbeats to a peer."""
         self.peer_watch.watch(peer)
         if self.info is None:
-            is_asked = peer in self.releases.asked
-            self._unanswered.add(peer, withholds_pages=is_asked or self.transport.caps.one_sided)
+            self._unanswered.add(peer)
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Release the heartbeats, the channel and the transport's connection of a peer."""

@@ -86,9 +86,7 @@ class PeerWatch:
         self._index(peer, peer.address)
         if peer.problem is None:
             self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
-            if self._is_decode and self._releases.of(peer) is None:
-                self._releases.ask(peer)
-            elif self._is_decode:
+            if self._is_decode:
                 # The request waits for a first answer, so this does not wait for the next tick.
                 self._plane.send(peer.address, peer.own_name, None, wire.Ping(0))
 

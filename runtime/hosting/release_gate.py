@@ -2,54 +2,51 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvpoll.runtime.control import messages as wire
-from kvpoll.runtime.hosting.first_contact import FirstContacts
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases, unlisted_receipts
+from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases, prefill_refusal, refusal
 from kvpoll.spec import RELEASE
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
-from kvpoll.statemachine.ranks.messages import Metadata
+from kvpoll.statemachine.ranks.messages import Abort, Metadata
 from kvpoll.statemachine.ranks.rank import Rank
+
+_RUNS_THIS_RELEASE: Final = wire.RUNS + RELEASE
 
 
 class ReleaseGate:
-    """Checks the Metadata that decode sends, or that prefill receives, in the loop's thread.
+    """Checks the Metadata that decode sends, or that prefill receives, in the loop's thread."""
 
-    unanswered: where decode's first Metadata waits until prefill's release is known.
-    """
-
-    def __init__(self, rank: Rank, loop: Loop, unanswered: FirstContacts) -> None:
+    def __init__(self, rank: Rank, loop: Loop) -> None:
         self._rank = rank
         self._loop = loop
-        self._unanswered = unanswered
-        side = "decode" if isinstance(rank, Sender) else "prefill"
-        self.releases = Releases(loop, side, self._learned)
+        self.releases = Releases(loop, self._learned)
 
     def may_send(self, peer: PeerInstance, message: Metadata) -> bool:
         """Return whether prefill may get these pages. If it is too old, the request fails."""
-        destination = message.destination
-        release = self.releases.of(peer)
-        if release == RELEASE and destination.publication:
+        if _RUNS_THIS_RELEASE in peer.features:
             return True
-        if release is None:
-            self._ask(peer)
-            return False
-        reason = self.releases.refusal(release)
-        is_unnumbered = not destination.publication and bool(destination.pages)
-        if reason is None and is_unnumbered and self._rank.tracks_attempts:
-            reason = unlisted_receipts(release)
-        if reason is not None:
+        reason = prefill_refusal(peer.features)
+        # The features of a rank that was replaced before its first answer are not kept.
+        if reason is not None and not peer.is_replaced:
             # The rank is in the middle of a step.
-            self._loop.soon(self._rank.fail, destination.incarnation, WRONG_VERSION, reason)
+            own = message.destination.incarnation
+            self._loop.soon(self._rank.fail, own, WRONG_VERSION, reason)
         return reason is None
+
+    def readable(self, peer: PeerInstance, abort: Abort) -> Abort:
+        """Return the abort in a form that prefill can read. One that is refused got no pages."""
+        is_served = prefill_refusal(peer.features) is None
+        return abort if is_served else abort._replace(publication=0)
 
     def may_take(self, peer: PeerInstance, message: wire.Metadata) -> bool:
         """Return whether prefill may use these pages. If decode is too old, it gets a failure.
 
         Decode answers that with an abort, which fails prefill's request with the same cause.
         """
-        release = self.releases.of(peer)
+        release = self.releases.reported(peer.own_name, peer.epoch)
         if release == RELEASE:
             return True
         rank = self._rank
@@ -58,23 +55,15 @@ class ReleaseGate:
         if message.incarnation.epoch != rank.epoch:
             return True
         if release is None:
-            self._ask(peer)
+            if not peer.is_replaced:
+                self.releases.ask(peer)
             return False
-        reason = self.releases.refusal(release)
+        reason = refusal("decode", release)
         if reason is not None:
             theirs = message.owner._replace(epoch=peer.epoch)
             rank.decodes.fail(peer.name, theirs, f"{WRONG_VERSION}: {reason}")
         return reason is None
 
-    def _ask(self, peer: PeerInstance) -> None:
-        if not peer.is_replaced:
-            self.releases.ask(peer)
-
     def _learned(self, peer: PeerInstance) -> None:
-        """Send the Metadata that has waited, or have decode repeat what was dropped."""
-        if peer in self._unanswered:
-            self._unanswered.answered(peer)
-        elif isinstance(self._rank, Sender):
-            self._loop.plane.send(peer.address, peer.own_name, peer.epoch, wire.Missed(1))
-        else:
-            self._rank.restored(peer.name)
+        """Have decode repeat the Metadata that was dropped."""
+        self._loop.plane.send(peer.address, peer.own_name, peer.epoch, wire.Missed(1))

@@ -1,8 +1,7 @@
 """Learns each peer's kvpoll release, and refuses a peer that is too old before KV moves.
 
 Prefill registers its release, and decode sends a ``Hello`` ahead of its first request, so a healthy
-first contact waits for nothing. A peer is asked only if that has not shown its release: it is a
-prefill of 0.9.0, or its ``Hello`` was lost.
+first contact waits for nothing. Prefill asks a decode rank only if that ``Hello`` was lost.
 
 Only ``Metadata`` is refused, since it alone lets KV move. Aborts and their acknowledgements pass,
 so both sides learn the cause and free their pages.
@@ -23,8 +22,11 @@ from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.ranks.host import PeerInstance
 
-OLDEST_PEER: Final = (0, 9)
+OLDEST_PEER: Final = (0, 10)
 """The previous minor release. A newer peer is never refused: the newer side decides."""
+
+UNREGISTERED: Final = "0.9 or older"
+"""The release of a prefill rank that has registered none."""
 
 UNREPORTED: Final = "0.1.0 or older"
 """The release of a peer that answers pings and never reports one."""
@@ -60,86 +62,65 @@ def refusal(side: str, release: str) -> str | None:
     )
 
 
-def unlisted_receipts(release: str) -> str | None:
-    """Return why a prefill of this release is refused if it is listed without receipts; or None."""
-    if release.startswith("0.9."):
-        return None
-    return (
-        f"prefill runs kvpoll {release}, but its bootstrap server does not list its receipts; "
-        "upgrade that server"
-    )
-
-
-def registered_release(features: tuple[str, ...]) -> str | None:
-    """Return the release among the features that a prefill rank has registered, if it is there."""
-    for feature in features:
-        if feature.startswith(wire.RUNS):
-            return feature.removeprefix(wire.RUNS)
-    return None
+def prefill_refusal(features: tuple[str, ...]) -> str | None:
+    """Return why a prefill rank that is listed with these features is refused, or None."""
+    registered = [each.removeprefix(wire.RUNS) for each in features if each.startswith(wire.RUNS)]
+    reason = refusal("prefill", registered[0] if registered else UNREGISTERED)
+    # The earliest bootstrap servers drop the features of any rank.
+    return reason if features else f"{reason} and its bootstrap server"
 
 
 class Releases:
     """Keeps the releases of one rank's peers. Only the loop's thread may use it.
 
-    side: that of the peers.
     on_learned: is called with a peer that was asked, once its release is known.
-    asked: how many questions each such peer has got.
     """
 
-    def __init__(self, loop: Loop, side: str, on_learned: Callable[[PeerInstance], None]) -> None:
+    def __init__(self, loop: Loop, on_learned: Callable[[PeerInstance], None]) -> None:
         self._loop = loop
-        self._side = side
         self._on_learned = on_learned
         self._known: dict[tuple[str, int], str] = {}
         self._pausing: set[PeerInstance] = set()
-        self.asked: dict[PeerInstance, int] = {}
+        self._asked: dict[PeerInstance, int] = {}  # How many questions each peer has got.
 
     def reported(self, node: str, epoch: int) -> str | None:
         """Return the release of a process, if it is known."""
         return self._known.get((node, epoch))
 
-    def of(self, peer: PeerInstance) -> str | None:
-        """Return the release that a peer has reported or registered, if any."""
-        return self._known.get((peer.own_name, peer.epoch)) or registered_release(peer.features)
-
-    def refusal(self, release: str) -> str | None:
-        """Return why a peer of this release is refused, or None."""
-        return refusal(self._side, release)
-
     def note(self, node: str, epoch: int, release: str) -> None:
         """Record the release of a process."""
         put_newest(self._known, (node, epoch), release, RELEASES_MAX)
-        for peer in [each for each in self.asked if (each.own_name, each.epoch) == (node, epoch)]:
-            del self.asked[peer]
+        for peer in [each for each in self._asked if (each.own_name, each.epoch) == (node, epoch)]:
+            del self._asked[peer]
             self._on_learned(peer)
 
     def ask(self, peer: PeerInstance) -> None:
         """Ask a peer for its release, until it is known."""
-        if peer not in self.asked:
-            self.asked[peer] = 0
+        if peer not in self._asked:
+            self._asked[peer] = 0
             self._send_question(peer)
 
     def take_pong(self, peer: PeerInstance) -> None:
         """Repeat a question soon. Only answered pings count, so a paused peer is not refused."""
-        if peer in self.asked and peer not in self._pausing:
+        if peer in self._asked and peer not in self._pausing:
             self._pausing.add(peer)
             self._loop.after(ASK_AGAIN_S * self._loop.speed, self._ask_again, peer)
 
     def forget(self, peer: PeerInstance) -> None:
         """Stop asking a peer that is no longer watched."""
-        self.asked.pop(peer, None)
+        self._asked.pop(peer, None)
 
     def _ask_again(self, peer: PeerInstance) -> None:
         self._pausing.remove(peer)
-        if peer not in self.asked:
+        if peer not in self._asked:
             return
-        if self.asked[peer] < QUESTIONS_MAX:
+        if self._asked[peer] < QUESTIONS_MAX:
             self._send_question(peer)
         else:
             self.note(peer.own_name, peer.epoch, UNREPORTED)
 
     def _send_question(self, peer: PeerInstance) -> None:
-        self.asked[peer] += 1
+        self._asked[peer] += 1
         for message in (QUESTION, wire.Ping(0)):
             self._loop.plane.send(peer.address, peer.own_name, None, message)
 

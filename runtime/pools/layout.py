@@ -61,8 +61,8 @@ MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
 DISTINCT_HEADS: Final = "distinct KV heads"
-"""A trait that corrects ``heads`` in a group with one head per rank. vLLM's adapter gives such
-a group the model's number instead of the layers', which a peer of 0.9.0 compares.
+"""A trait that corrects ``heads`` in a group with one head per rank. vLLM's adapter of 0.10.0
+gives such a group the model's number instead of the layers'.
 """
 
 BLOCK_SIZE: Final = "block size (--block-size)"
@@ -112,7 +112,6 @@ class Layout:
     * offsets, stride, rows_at: in bytes, the start of each plane, the distance between pages, and
       the start of the aux rows.
     * tensor_shape: the shape of a plane's tensor.
-    * widened_to: leave it 0. A peer of 0.9.0 reports the size of its default rows in it.
 
     Settings that must match between prefill and decode:
     * weights: ``identity.weights_digest`` of the checkpoint, or a label of your own. Both sides
@@ -172,7 +171,6 @@ class Layout:
     per_rank_traits: tuple[str, ...] = ()
     stamped: tuple[str, ...] = ()
     tensor_shape: tuple[int, ...] = ()
-    widened_to: int = 0
     token_strips: tuple[tuple[int, int], ...] = ()
     block_pages: int = 0
 
@@ -335,12 +333,7 @@ class Layout:
     @functools.cached_property
     def aux_bytes(self) -> int:
         """The size of all aux rows."""
-        return self.short_rows_bytes + self.rows * self.row_bytes
-
-    @functools.cached_property
-    def short_rows_bytes(self) -> int:
-        """The size of the unused rows that lie before the aux rows of a rank of 0.9.0."""
-        return self.rows * ROW_BYTES if self.widened_to else 0
+        return self.rows * self.row_bytes
 
     def with_payload_room(self) -> Layout:
         """This layout with room for a payload, if its rows have the default size."""
@@ -367,7 +360,7 @@ class Layout:
         if not 0 <= row < self.rows:
             raise BadInput(f"KV layout: aux row {row} is outside the pool of {self.rows} rows")
         aux_start = self.rows_at if self.offsets else self.kv_bytes
-        return aux_start + self.short_rows_bytes + row * self.row_bytes
+        return aux_start + row * self.row_bytes
 
     def to_bytes(self) -> bytes:
         """The layout as bytes for a peer, with a version."""
@@ -384,10 +377,9 @@ class Layout:
                 "run the same kvpoll on both sides"
             )
         try:
-            found = _decode(data[4:])
+            return _decode(data[4:])
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, OverflowError) as error:
             raise BadInput(f"KV layout of a peer: {error}") from None
-        return replace(found, row_bytes=found.widened_to) if found.widened_to else found
 
 
 _decode: Final[Callable[[bytes], Layout]] = msgspec.msgpack.Decoder(Layout, strict=True).decode

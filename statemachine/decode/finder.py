@@ -74,7 +74,6 @@ class PeerRank(NamedTuple):
     A dummy gets metadata only so that its poll can finish. It writes nothing and sends no status.
 
     protection: how the pages come back if it falls silent (``fence.py``).
-    gives_receipts: it knows publications, and its Success needs a receipt (``receipts.py``).
     sizes: those of its engine, in the topology from which the room's routes follow.
     siblings: how many decode ranks publish to it in that topology.
     """
@@ -84,7 +83,6 @@ class PeerRank(NamedTuple):
     epoch: int
     dummy: bool
     protection: Protection = ""
-    gives_receipts: bool = False
     sizes: Sizes | None = None
     siblings: int = 1
 
@@ -394,7 +392,6 @@ class Finder:
             epoch=epoch,
             dummy=is_dummy,
             protection=protection(guard, path),
-            gives_receipts=path.gives_receipts and self.rank.tracks_attempts,
             sizes=sizes,
             siblings=mapping.destinations_required,
         )

@@ -42,7 +42,7 @@ def _may_send(route: PeerRank, entry: Entry | None, message: Answer) -> bool:
         return True
     if entry.publication is None:
         return False
-    return not route.gives_receipts or receipts.is_for(entry.publication, message.receipt)
+    return receipts.is_for(entry.publication, message.receipt)
 
 
 def _step_stale(rank: Rank, message: Answer) -> None:

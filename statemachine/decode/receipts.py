@@ -71,7 +71,7 @@ def check(
         return None
     if entry.incarnation != own or rank.poll(entry) not in LIVE:
         return None
-    # The engine reads the aux row, and a prefill without receipts shows its prompt only there.
+    # The engine reads the aux row, so that must be of this prompt too.
     if routes and routes[0].bit == success.bit and not rank.client.has_own_prompt(entry):
         return WRONG_PROMPT
     if success.cause == AMBIGUOUS and not rank.client.compares_prompt(entry):

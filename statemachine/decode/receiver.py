@@ -494,7 +494,7 @@ class Receiver(Rank):
                     host.now, self.node, own, route.node, route.epoch, host.true_epoch(entry.engine)
                 )
                 host.emit(event)
-            wants_digest = route.gives_receipts and not route.dummy
+            wants_digest = self.tracks_attempts and not route.dummy
             destination = Destination(
                 node=self.node,
                 incarnation=own,
@@ -506,9 +506,9 @@ class Receiver(Rank):
                 asks_first=asks_first,
                 groups=self.config.groups,
                 is_read=route.protection == "reads",
-                publication=entry.publication.number if route.gives_receipts else 0,
+                publication=entry.publication.number if self.tracks_attempts else 0,
                 digest_bytes=entry.publication.digest_bytes if wants_digest else 0,
-                writer_sizes=route.sizes if route.gives_receipts else None,
+                writer_sizes=route.sizes if self.tracks_attempts else None,
             )
             host.send(self.node, route.node, Metadata(route.addressed(own), destination))
 
@@ -525,7 +525,7 @@ class Receiver(Rank):
             for epoch in self.peers.recipients(
                 route.node, route.epoch, with_successor=not is_repeat
             ):
-                knows_publication = route.gives_receipts and epoch == route.epoch
+                knows_publication = self.tracks_attempts and epoch == route.epoch
                 abort = Abort(
                     addressed=Incarnation(own.room, own.attempt, epoch),
                     bit=self.config.tp,

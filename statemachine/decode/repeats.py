@@ -38,8 +38,8 @@ def remind_dummies(
                 row=None,
                 siblings=route.siblings,
                 groups=rank.config.groups,
-                publication=publication if route.gives_receipts else 0,
-                writer_sizes=route.sizes if route.gives_receipts else None,
+                publication=publication if rank.tracks_attempts else 0,
+                writer_sizes=route.sizes if rank.tracks_attempts else None,
             )
             message = Metadata(addressed=route.addressed(own), destination=destination)
             rank.host.send(rank.node, route.node, message)

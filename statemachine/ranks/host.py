@@ -83,13 +83,11 @@ class Path(NamedTuple):
     may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes.
     can_offer: prefill can offer its pages, and decode can read them.
     prefers_reads: reads are cheaper, safer or asked for, although writes could be fenced.
-    gives_receipts: prefill's Success has a ``Receipt``. That of release 0.9.0 has none.
     """
 
     may_be_mapped: bool = False
     can_offer: bool = True
     prefers_reads: bool = False
-    gives_receipts: bool = True
 
 
 class Problem(NamedTuple):

@@ -21,6 +21,7 @@ from kvpoll.spec.source import BadInput
 RANK = Path(__file__).with_name("mixed_rank.py")
 ROLES = ("prefill", "decode")
 RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
+LIBRARIES = ("nixl", "mooncake", "nixl mapped")
 
 CASES = [
     *[(old, kind, "none") for old in ROLES for kind in ("tcp", "shm")],
@@ -30,7 +31,7 @@ CASES = [
     *[
         pytest.param(old, kind, "none", marks=pytest.mark.engines)
         for old in ROLES
-        for kind in ("nixl", "mooncake", "nixl mapped")
+        for kind in LIBRARIES
     ],
 ]
 """(the role of the last release, transport, loss). Today's rank loses the Command, a Hello."""
@@ -53,6 +54,8 @@ def start_pair(
     stack: ExitStack, released: Path, old: str, transport: str, loss: str = "none"
 ) -> dict[str, processes.Process]:
     """Start a bootstrap server, and return the process of each role."""
+    if transport in LIBRARIES and find_spec("mooncake") is None:
+        pytest.skip("needs NIXL and Mooncake: make engines")
     protocol = load()
     transport, _, mapped = transport.partition(" ")
     environment = {"UCX_TLS": "tcp,sm"} if mapped else {}  # where decode would read
@@ -95,8 +98,6 @@ def serve(ranks: dict[str, processes.Process]) -> dict[str, Any]:
 def test_requests_succeed_and_fail_alike_on_both_sides(
     released: Path, old: str, transport: str, loss: str
 ) -> None:
-    if transport not in ("tcp", "shm") and find_spec("mooncake") is None:
-        pytest.skip("needs NIXL and Mooncake: make engines")
     with ExitStack() as stack:
         ranks = start_pair(stack, released, old, transport, loss)
         for number, (poll, failure) in enumerate(
@@ -126,10 +127,12 @@ def test_the_oldest_peer_is_the_previous_minor_release() -> None:
     assert ((major, minor - 1) if minor else last) == OLDEST_PEER
 
 
-def refusal(old: str, version: str) -> str:
+def refusal(old: str, commit: str) -> str:
+    """Return the start of the reason. None of these prefills has registered its release."""
+    version = REFUSED[commit] if old == "decode" else "0.9 or older"
     return (
         f"{old} runs kvpoll {version}, and {other(old)} {kvpoll.__version__}, "
-        f"which needs 0.9.0 or later; upgrade {old}"
+        f"which needs 0.10.0 or later; upgrade {old}"
     )
 
 
@@ -137,24 +140,29 @@ def refusal(old: str, version: str) -> str:
 @pytest.mark.parametrize("old", ROLES)
 @pytest.mark.parametrize(
     ("released", "transport"),
-    [*((commit, "tcp") for commit in REFUSED), ("04520b63", "shm"), ("64d13b9", "shm")],
+    [
+        *((commit, "tcp") for commit in REFUSED),
+        ("508f5cee", "shm"),
+        ("64d13b9", "shm"),
+        *(pytest.param("508f5cee", kind, marks=pytest.mark.engines) for kind in LIBRARIES),
+    ],
     indirect=["released"],
 )
 def test_an_older_release_is_refused_before_kv_moves(
     released: Path, old: str, transport: str
 ) -> None:
-    expected = f"wrong_version: {refusal(old, REFUSED[released.parent.name])}"
+    expected = f"wrong_version: {refusal(old, released.parent.name)}"
     with ExitStack() as stack:
         found = serve(start_pair(stack, released, old, transport))
     for each in found.values():
         assert (each["poll"], each["is_free"], each["defects"]) == ("Failed", True, [])
-        assert each["failure"] == expected
+        assert each["failure"].removesuffix(" and its bootstrap server") == expected
     assert found["decode"]["is_untouched"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "released", ["64d13b9", "8503b66d", "04520b63", LAST_COMMIT], indirect=True
+    "released", ["64d13b9", "8503b66d", "508f5cee", LAST_COMMIT], indirect=True
 )
 def test_check_refuses_the_same_prefills(released: Path) -> None:
     layout = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=16, rows=4, weights="test")
@@ -168,9 +176,7 @@ def test_check_refuses_the_same_prefills(released: Path) -> None:
             if released.parent.name == LAST_COMMIT:
                 decode.check(server.address)
             else:
-                with pytest.raises(
-                    BadInput, match=refusal("prefill", REFUSED[released.parent.name])
-                ):
+                with pytest.raises(BadInput, match=refusal("prefill", released.parent.name)):
                     decode.check(server.address)
 
 

@@ -58,7 +58,7 @@ def test_a_repeated_abort_does_not_bring_back_the_room_of_a_rank_that_has_succee
     topology = {"adapter": adapter, "transport": "shm", "prefill": {"tp": 2}}
     play = partial(run, fault | {"target": "P0/tp1"}, topology=topology, hostile_s=900, tokens=4000)
     assert broken(play()) == set()
-    # Other traffic can push a publication out, and a decode of 0.9.0 names none.
+    # Other traffic can push a publication out.
     monkeypatch.setattr(Receipts, "is_closed", lambda *_: False)
     assert broken(play()) == set()
     monkeypatch.delattr(Sender, "may_get_late_messages")

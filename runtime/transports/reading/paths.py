@@ -56,10 +56,9 @@ from kvpoll.runtime.transports.writing.descriptors import (
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
 
-OFFERS: Final = "offers_pages"
 GPU_ONLY: Final = "reaches_only_gpu_memory"
 MACHINE: Final = "machine="
-"""Features in a prefill rank's registration. Only a decode of 0.9.0 looks for ``OFFERS``."""
+"""Features in a prefill rank's registration."""
 
 KEPT: Final = "the GPU memory of a prefill that has died stays allocated until this decode restarts"
 
@@ -341,7 +340,7 @@ class TwoPathTransport(AgentTransport):
     @property
     def features(self) -> tuple[str, ...]:
         """What a prefill rank adds to its registration."""
-        return (OFFERS, machine()) if self.reaches_host else (OFFERS, machine(), GPU_ONLY)
+        return (machine(),) if self.reaches_host else (machine(), GPU_ONLY)
 
     def mapped_by(self, features: Sequence[str]) -> str | None:
         """Return how a prefill rank with these features could map this memory, or None."""

@@ -176,7 +176,7 @@ def test_by_default_no_kv_reaches_a_successor_over_mooncakes_tcp(options, way):
 def test_a_paused_mooncake_write_reaches_a_successor_that_has_no_record_of_its_ports():
     """Mooncake sends the rest of a batch over new connections.
 
-    Only ``reads: false`` and a decode of 0.9.0 ask for such writes. The record is for them.
+    Only a decode with ``reads: false`` asks for such writes. The record is for it.
     """
     with AlikeFleet("mooncake", numbers=PATIENT) as fleet:
         successor = pause_a_write_for_a_restart(fleet, fleet.replace)

@@ -66,7 +66,7 @@ def test_nixl_chooses_by_the_path_to_the_peer(
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     if prefill != "here":
-        features = (paths.OFFERS, paths.MACHINE + prefill)
+        features = (paths.MACHINE + prefill,)
         monkeypatch.setattr(paths.TwoPathTransport, "features", features)
     with stage_of(NIXL)[0] as stage:
         stage.served()

@@ -62,7 +62,7 @@ def test_another_wire_version(capsys, monkeypatch):
         )
 
 
-@pytest.mark.parametrize(("release", "is_refused"), [("0.8.0", True), ("0.9.0", False)])
+@pytest.mark.parametrize(("release", "is_refused"), [("0.9.0", True), ("0.10.0", False)])
 def test_the_doctor_fails_for_a_prefill_that_decode_would_refuse(
     capsys, monkeypatch, release, is_refused
 ):
@@ -76,6 +76,6 @@ def test_both_sides_report_their_own_and_each_others_release():
     with Stage() as stage:
         stage.served()
         prefill, decode = stage.prefill.health(), stage.decode.health()
-        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.10.0"
-        assert prefill["peer_versions"] == {"D": "0.10.0"}
-        assert decode["peer_versions"] == {stage.address: "0.10.0"}
+        assert prefill["version"] == decode["version"] == kvpoll.__version__ == "0.11.0"
+        assert prefill["peer_versions"] == {"D": "0.11.0"}
+        assert decode["peer_versions"] == {stage.address: "0.11.0"}
