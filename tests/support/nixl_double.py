@@ -4,6 +4,7 @@ It checks what NIXL would check.
 """
 
 import ctypes
+import os
 import sys
 import weakref
 from dataclasses import dataclass
@@ -14,6 +15,7 @@ from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
 from kvpoll.runtime.transports.agents.generations import SAMPLES_BYTES
 
 OPTIONS = {"module": "nixl_double"}
+LISTS = "NIXL_PLUGIN_UCX_SGL_ENABLE"
 
 
 class Range(NamedTuple):
@@ -48,6 +50,7 @@ class Library:
             nixl_agent_config=dict,
         )
         monkeypatch.setitem(sys.modules, "nixl_double._api", api)
+        monkeypatch.setenv(LISTS, "1")
         # These agents listen on no port, and the kernel takes long to list all sockets of the
         # machine.
         monkeypatch.setattr("kvpoll.runtime.transports.agents.ports.listeners", dict)
@@ -95,6 +98,7 @@ class Agent:
         self.name = name
         self.agent = library.agents[name] = Native()
         self.agent.has_progress_thread = enable_prog_thread
+        self.can_read = True
 
     def register_memory(self, rows, kind):
         self.nixl.on_call()
@@ -107,6 +111,7 @@ class Agent:
         return [Range(kind, address, nbytes) for address, nbytes, _ in rows.tolist()]
 
     def initialize_xfer(self, operation, local, remote, peer):
+        assert operation != "READ" or self.can_read, "UCX has no protocol to read a list"
         for piece in local:
             assert self.agent.holds(piece), "a source range is not registered"
         for piece in remote:
@@ -145,5 +150,11 @@ class Agent:
         self.nixl.on_call()
         return {}
 
-    send_notif = create_backend = deregister_memory = _no_op
+    def create_backend(self, backend, parameters):
+        """Follow NIXL's main branch, whose lists need a protocol that an allow-list may lack."""
+        self.nixl.on_call()
+        has_lists = os.environ.get(LISTS) != "0"
+        self.can_read = not (has_lists and "PROTO[S]=" in parameters.get("engine_config", ""))
+
+    send_notif = deregister_memory = _no_op
     add_remote_agent = remove_remote_agent = release_xfer_handle = _no_op

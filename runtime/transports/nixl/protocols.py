@@ -8,6 +8,7 @@ and never uses a protocol that a later UCX adds.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from typing import Final
 
@@ -24,6 +25,21 @@ FOR_WRITES: Final = "PROTOS=^put/rndv"
 """The setting of all other agents. ``put/rndv`` leaves requests open on decode, whose UCX crashes
 over them when the fence destroys the agent.
 """
+
+LISTS_VARIABLE: Final = "NIXL_PLUGIN_UCX_SGL_ENABLE"
+"""After 1.6, NIXL hands UCX 1.24 a transfer as one scatter-gather list, unless this is false. It
+reads the variable when it starts an agent's backend, and has no parameter for it.
+"""
+
+
+def switch_lists_off() -> None:
+    """Keep the agents that this process starts from now on from using scatter-gather lists.
+
+    UCX reads such a list by ``get/sgl/*``, with which the fence has not been tested. Those are not
+    on the allow-list, so every read would fail. The variable is not restored, since removing one
+    can crash a thread of UCX that reads the environment.
+    """
+    os.environ[LISTS_VARIABLE] = "0"
 
 
 def for_reads() -> str:

@@ -281,6 +281,7 @@ class NixlTransport(TwoPathTransport):
         """Start an agent for writes or for reads. Without ``maps``, it does not use CUDA IPC."""
         parameters = dict(self._parameters)
         if reads:
+            protocols.switch_lists_off()
             parameters["engine_config"] += f",{protocols.for_reads()}"
         elif self._backend == "UCX":
             parameters["engine_config"] = f"{protocols.FOR_WRITES},{parameters['engine_config']}"

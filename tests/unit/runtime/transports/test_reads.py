@@ -1,5 +1,6 @@
 """Offers and reads between two transports over the double of NIXL."""
 
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -8,7 +9,7 @@ from dataclasses import replace
 import pytest
 from support.emulated_cuda.mutants import mutated
 from support.endpoint_stage import LAYOUT, LIMIT_S
-from support.nixl_double import OPTIONS, Library
+from support.nixl_double import LISTS, OPTIONS, Library
 from support.waiting import until
 
 from kvpoll.runtime import KVPool
@@ -60,6 +61,15 @@ def connected():
     with closing(prefill), closing(decode):
         prefill.register(pools[0].regions()), decode.register(pools[1].regions())
         yield decode, bytes_of(pools[1].regions()[0]), offer
+
+
+def test_scatter_gather_lists_are_off_only_in_a_process_that_reads(library):
+    with closing(make("nixl", "P", 0, int, print, reads=False, **OPTIONS)) as writer:
+        writer.register(KVPool.on_host(LAYOUT).regions())
+        assert library.agents and os.environ[LISTS] == "1"
+    with connected() as (_, target, offer):
+        assert offer(1) == DONE and target.any()
+    assert library.operations == {"READ"} and os.environ[LISTS] == "0"
 
 
 def shifted(field, by):
