@@ -9,6 +9,26 @@ import sysconfig
 from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
+from setuptools.command.build_ext import build_ext
+
+
+class BuildForEveryPython(build_ext):
+    """Gives the extensions the one ending that every Python with the stable ABI looks for."""
+
+    def get_ext_filename(self, fullname: str) -> str:
+        """Leave out the platform, which setuptools adds under Python 3.15."""
+        return f"{Path(*fullname.split('.'))}.abi3.so"
+
+    def run(self) -> None:
+        """Also remove earlier builds with another ending, which Python would prefer."""
+        super().run()
+        for extension in self.extensions:
+            in_build = Path(self.build_lib, self.get_ext_filename(extension.name))
+            for built in (in_build, Path(self.get_ext_fullpath(extension.name))):
+                stem = built.name.partition(".")[0]
+                for stale in set(built.parent.glob(f"{stem}.*so")) - {built}:
+                    stale.unlink()
+
 
 packages = find_packages("src")
 folders = {"": "src"}
@@ -51,5 +71,6 @@ setup(
     packages=packages,
     package_dir=folders,
     ext_modules=extensions,
+    cmdclass={"build_ext": BuildForEveryPython},
     options=options,
 )
