@@ -25,7 +25,7 @@ from vllm.logger import init_logger
 
 from kvpoll.engines import options, readiness
 from kvpoll.engines.containment import logged
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm import releases, transfer_config
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.operations.readiness import READY, SILENCE_S, Board, Reporter
@@ -222,21 +222,17 @@ class _CheckedClient:
         await self._client.check_health()
         problem = ""
         with logged("checking the health"):
-            is_strict = _wants_readiness(
-                self._client.vllm_config.kv_transfer_config.kv_connector_extra_config
-            )
+            is_strict = _wants_readiness(vars(self._client.vllm_config.kv_transfer_config))
             check = self._probe.problem if is_strict else self._probe.fault
             problem = await check(self._client.engine_core)
         if problem:  # The route turns only this exception into a 503.
             raise import_module("vllm.v1.engine.exceptions").EngineDeadError()
 
 
-def _wants_readiness(extra: Mapping[str, Any]) -> bool:
+def _wants_readiness(config: transfer_config.Config) -> bool:
     """Return whether the option ``health`` asks for readiness, also inside a MultiConnector."""
-    members = (
-        member.get("kv_connector_extra_config", {}) for member in extra.get("connectors", ())
-    )
-    return readiness.is_on_health(extra) or any(map(_wants_readiness, members))
+    members = transfer_config.members(config)
+    return any(readiness.is_on_health(transfer_config.options_of(member)) for member in members)
 
 
 def patch_routes() -> None:

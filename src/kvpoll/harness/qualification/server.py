@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 from kvpoll.engines import recipes
+from kvpoll.engines.vllm import transfer_config
 from kvpoll.runtime.system.addresses import WILDCARDS, advertised, is_loopback
 from kvpoll.spec.source import BadInput
 
@@ -39,13 +40,7 @@ def read_server(
     if vllm_config is not None:
         engine = "vllm"
         source = "--kv-transfer-config"
-        config = recipes.json_object(vllm_config, source)
-        given = config.get("kv_connector_extra_config") or {}
-        if config.get("kv_connector") != "KvpollConnector" or not isinstance(given, dict):
-            raise BadInput(
-                f"{source}: give the server's whole value, "
-                'in which kv_connector is "KvpollConnector"'
-            )
+        given = _vllm_options(recipes.json_object(vllm_config, source))
     elif recipes.VARIABLE in os.environ:
         engine = "sglang"
         source = recipes.VARIABLE
@@ -70,6 +65,19 @@ def read_server(
     if engine == "vllm":
         return Server(engine, source, *recipes.of_vllm(given))
     return Server(engine, source, *recipes.of_sglang(given, ib_device))
+
+
+def _vllm_options(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of kvpoll's connector, wherever the configuration has it."""
+    members = transfer_config.own_members(config)
+    if not members:
+        raise BadInput(
+            "--kv-transfer-config: give the server's whole value, in which kv_connector is "
+            '"KvpollConnector" or a subclass that can be imported here, alone or among the '
+            '"connectors" of a MultiConnector'
+        )
+    # vLLM loads through the first member that offers tokens.
+    return transfer_config.options_of(members[0])
 
 
 def _assumed_host(address: str, is_advertised: bool) -> str:
