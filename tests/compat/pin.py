@@ -130,7 +130,8 @@ def write_scenarios() -> list[dict[str, Any]]:
     own_defect = blocks(SOURCE / "docs" / "library.md", "toml")[-1]
     texts = {"smallest.toml": smallest, "every-key.toml": every_key, "brief.toml": BRIEF}
     texts["one-link.toml"] = BRIEF.partition("[[fault]]")[0] + ONE_LINK
-    [texts["mechanism.toml"]] = blocks(SOURCE / "docs" / "mechanisms.md", "toml")
+    mechanisms = blocks(SOURCE / "docs" / "mechanisms.md", "toml")
+    texts["mechanism.toml"], texts["link-lag.toml"] = mechanisms
     texts["own-defect.toml"] = own_defect.replace("sglang-0.5.23", "after-sglang-24772").replace(
         "\n\n", f"\n{BRIEF}\n", 1
     )

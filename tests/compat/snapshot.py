@@ -37,6 +37,7 @@ Json = dict[str, Any]
 PUBLIC = {
     "kvpoll": "__version__",
     "kvpoll.cli": "main",
+    "kvpoll.engines.identity": "STAMPED Weights weights_digest",
     "kvpoll.judge": "*",
     "kvpoll.proof": "*",
     "kvpoll.reports": "*",
@@ -45,6 +46,7 @@ PUBLIC = {
     "kvpoll.runtime.transports": "NAMES Properties make allocate",
     "kvpoll.runtime.transports.interface": "Caps Copies Death Progress Region Tag Transport TransportError Wake",
     "kvpoll.runtime.transports.shm": "*",
+    "kvpoll.runtime.transports.tcp": "TcpTransport",
     "kvpoll.sim": "*",
     "kvpoll.sim.hooks": "*",
     "kvpoll.spec.invariants": "*",
@@ -61,6 +63,7 @@ PUBLIC = {
         Proxy Call Site Port Transfer OwnEngine Server Memory EngineCluster Job Node Topology
     """,
     "kvpoll.fuzzing.case": "Abort Case Engine Fault Request Topology Wait",
+    "kvpoll.testing.sglang_recorder": "recording",
     "kvpoll.testing.strategies": "*",
 }
 """Public names by module; "*" stands for the module's `__all__`."""

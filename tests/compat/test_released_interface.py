@@ -14,67 +14,7 @@ from support.release_source import LAST_COMMIT
 HERE = Path(__file__).parent
 PINNED = json.loads((HERE / LAST_COMMIT / "interface.json").read_text(encoding="utf-8"))
 
-OLD_PATHS = ("kvpoll.engines.sglang_plugin.", "kvpoll.runtime.endpoint.", "kvpoll.testing.fuzzing.")
-
-CALLED_PAGES_FREE = [
-    "DecodeEndpoint/members/admit: parameter on_pages_free is gone",
-    "PrefillEndpoint/members/admit: parameter on_pages_free is gone",
-    "Settings/members/on_pages_free is gone",
-    "Settings: parameter on_pages_free is gone",
-    *(
-        f"{side}Transfer/members/{name} is gone"
-        for side in ("", "Prefill", "Decode")
-        for name in ("pages_free", "wait_pages_free")
-    ),
-]
-
-WITHOUT_EFFECT = [
-    "DecodeTransfer/members/publish: parameter row is gone",
-    "Settings/members/destinations is gone",
-    *(
-        f"transports.interface.Caps: parameter {name} is gone"
-        for name in ("*released", "cancel", "copies_max")
-    ),
-    *(f"Settings: parameter {name} is gone" for name in ("rules", "destinations")),
-    "Settings: parameter http_port is no longer at position 24",
-    "Settings: parameter skip_checks is no longer at position 25",
-    "Settings: parameter allowed_prefills is no longer at position 27",
-]
-
-OF_THE_RANKS_CLIENT = [
-    f"{side}Endpoint/members/{name} is gone"
-    for side in ("", "Prefill", "Decode")
-    for name in (
-        "clear_row", "committed", "compares_prompt", "finish", "has_own_prompt", "health_changed",
-        "is_running", "pages_freed", "pages_taken", "release_of", "setup_finished",
-    )
-]  # fmt: skip
-"""Only an endpoint's own rank called these, and the manual did not show them."""
-
-INTENDED: dict[str, list[str]] = {
-    "python_api": [
-        "/kvpoll.proof.PropertyResult/members/is_warning is gone",
-        "/kvpoll.proof.PropertyResult: parameter is_warning is gone",
-        "/kvpoll.runtime.RankGroup: parameter waits_for_device no longer defaults to False",
-        "/kvpoll.sim.run: parameter seed no longer defaults to 0",  # None runs seed 0 too.
-        *(f"/kvpoll.runtime.{change}" for change in CALLED_PAGES_FREE + WITHOUT_EFFECT),
-        *(f"/kvpoll.runtime.{change}" for change in OF_THE_RANKS_CLIENT),
-        *(f"/{name} is gone" for name in PINNED["python_api"] if name.startswith(OLD_PATHS)),
-    ],
-    "json_keys": [
-        "/prove/keys: tables[].properties[].is_warning is gone",
-        "/prove/keys: tables[].properties[].is_warning: boolean is gone",
-    ],
-    "flags": [f"/{name} is gone" for name in ("campaign", "check", "matrix", "mutants", "report")],
-    "endpoints": [f"/{side}/transfer: on_pages_free is gone" for side in ("prefill", "decode")],
-    "integration": [
-        "/environment: KVPOLL_ON_PAGES_FREE is gone",
-        "/extras: bench is gone",
-        "/extras: runtime is gone",
-        "/extras: tlc is gone",
-    ],
-    "returned": ["/Stage.expect_exactly: parameter said is gone"],
-}
+INTENDED: dict[str, list[str]] = {}
 """By part of the snapshot, the differences that are meant, as the test below prints them.
 
 If the last release's manual shows the name, the changelog needs the upgrade step. Empty this table

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 from pathlib import Path
 
@@ -25,38 +24,8 @@ PRINTS = {
     ],
 }
 
-SLOW = {"library_4.py", "proving.py", "toy_engine.py"}
+SLOW = {"library_5.py", "proving.py", "toy_engine.py"}
 """They draw many scenarios, prove, or start processes."""
-
-
-WITHOUT_DIGEST = {
-    "cache_groups.py",
-    "failures.py",
-    "freeing_pages.py",
-    "installed_transport.py",
-    "own_transport.py",
-}
-"""They publish without a digest, so they need the changelog's step for that."""
-
-
-def upgraded(program: Path, folder: Path) -> Path:
-    """Copy a program, with the upgrade steps that it needs."""
-    text = program.read_text(encoding="utf-8")
-    if program.name in WITHOUT_DIGEST:
-        text = re.sub(
-            r"(DecodeEndpoint\(Settings\(.*)\)\) as", r'\1, skip_checks=["prompt"])) as', text
-        )
-    if "DecodeEndpoint" in text:  # Their layouts name no weights.
-        text = re.sub(r"(Layout\([^=]*=.*\brows=\d+)", r'\1, weights="a label"', text)
-    if program.name == "require_checked.py":
-        # It expected the false pass. Its invariant forbids its event, and now declares that.
-        text = text.replace('needs a fence.")', 'needs a fence.", forbids_event=True)')
-        text = re.sub(r"with pytest\.\w+\(\w+\):\n +", "", text)
-    if program.name == "sglang-35837.toml":  # O2 detects more.
-        text = text.replace('follows = ["L4", "L8"]', 'follows = ["L4", "L8", "O2"]')
-    copy = folder / program.name
-    copy.write_text(text, encoding="utf-8")
-    return copy
 
 
 def name_of(path: Path) -> str:
@@ -80,14 +49,14 @@ def python(*words: str | Path, cwd: Path, **environment: str) -> str:
 )
 def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
     is_test = "\ndef test_" in program.read_text(encoding="utf-8")
-    printed = python(*["-m", "pytest"] * is_test, upgraded(program, tmp_path), cwd=tmp_path)
+    printed = python(*["-m", "pytest"] * is_test, shutil.copy(program, tmp_path), cwd=tmp_path)
     assert [line for line in PRINTS.get(program.name, []) if line not in printed] == []
 
 
 @pytest.mark.parametrize("scenario", sorted(PROGRAMS.glob("hooks/*.toml")), ids=name_of)
-def test_released_hooks_reproduce_their_race(scenario: Path, tmp_path: Path) -> None:
+def test_released_hooks_reproduce_their_race(scenario: Path) -> None:
     hooks = scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
-    assert run_json("reproduce", str(upgraded(scenario, tmp_path)), "--hooks", str(hooks))[0] == 0
+    assert run_json("reproduce", str(scenario), "--hooks", str(hooks))[0] == 0
 
 
 def test_a_project_that_uses_the_pytest_plugin_passes(tmp_path: Path) -> None:

@@ -19,11 +19,12 @@ COMMITS = (
     "de251cf4",
     "04520b63",
     "508f5cee",
+    "906f07fc",
 )
 """The releases whose endpoints and bundled scenarios run against today's code."""
 
 LAST_COMMIT = COMMITS[-1]
-LAST_VERSION = "0.9.0"
+LAST_VERSION = "0.10.0"
 """The last release, which the tests on real servers upgrade from and compare with."""
 
 
