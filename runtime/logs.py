@@ -1,5 +1,6 @@
-"""Structured logs of the runtime: one JSON object per line, through Python's ``logging``. Off by
-default.
+"""Structured logs of the runtime: one JSON object per line, through Python's ``logging``.
+
+Until the program configures logging, warnings and errors go to standard error as plain text.
 
     handler = to_json()                      # to standard error, INFO and above
     handler = to_json(Path("kvpoll.jsonl"))  # or to a file
@@ -70,7 +71,7 @@ def to_json(where: IO[str] | Path | None = None, level: int = logging.INFO) -> l
 def stop(handler: logging.Handler) -> None:
     """Remove a handler that ``to_json`` returned, and close its file."""
     _log.removeHandler(handler)
-    if all(isinstance(each, logging.NullHandler) for each in _log.handlers):
+    if not _log.handlers:
         _log.setLevel(logging.NOTSET)
     handler.close()
 

@@ -25,6 +25,7 @@ from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.metrics_server import MetricsServer
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import Address, parse_host
+from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.runtime.system.threads import Defects
 from kvpoll.runtime.transports.capabilities import WAYS
 from kvpoll.spec.source import BadInput
@@ -62,6 +63,9 @@ Any other text of an engine is counted as "aborted".
 
 PEERS_MAX: Final = 64
 """Most failing peers that get a label of their own. Further ones are counted as "other"."""
+
+LABEL_CHARS_MAX: Final = 300
+"""The longest host name fits, with its port."""
 
 LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
@@ -238,7 +242,8 @@ class EndpointMetrics(Collector):
         One that has recovered stays at 0, because an engine's copy of a series is never removed.
         """
         failures = dict.fromkeys(self._peer_labels.copy(), 0)
-        for engine, streak in status.failing_peers.items():
+        for name, streak in status.failing_peers.items():
+            engine = _label(name)
             if len(self._peer_labels) <= PEERS_MAX:
                 self._peer_labels.add(engine)
             label = engine if engine in self._peer_labels else "other"
@@ -324,7 +329,7 @@ class EndpointMetrics(Collector):
 
         was_exposed: the request had been given pages.
         """
-        label = cause.partition(":")[0]
+        label = _label(cause.partition(":")[0])
         if label != DECLINED:
             if was_exposed:
                 self._transfer_failed += 1
@@ -337,6 +342,11 @@ class EndpointMetrics(Collector):
     def text(self) -> bytes:
         """Return all metrics in Prometheus' text format."""
         return generate_latest(self.registry)
+
+
+def _label(text: str) -> str:
+    """Make a label value of a client's text. One that is not valid UTF-8 fails each scrape."""
+    return escaped(text)[:LABEL_CHARS_MAX]
 
 
 def labels_of(node: str, label: str, key: str) -> dict[str, str]:

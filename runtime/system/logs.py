@@ -28,8 +28,7 @@ LEVELS: Final = {
 AGAIN_S: Final = 600.0
 
 _log = logging.getLogger(NAME)
-# so that nothing is printed where nobody has configured logging
-_log.addHandler(logging.NullHandler())
+# It has no NullHandler, so Python prints its warnings unless the program has configured logging.
 log_escaping.install()
 
 
