@@ -37,6 +37,7 @@ class DecodeTransfer(Transfer):
     absent_layers: frozenset[int] = frozenset()
     _rank: Receiver
     _is_published = False
+    _has_read_stamp = False
     _expected = b""
     _digest_bytes = 0
     _has_several_instances = False  # its writers have different epochs
@@ -58,9 +59,9 @@ class DecodeTransfer(Transfer):
           data is then transferred.
         * expect: a digest of the prompt. The payload of every prefill rank must begin with it, or
           the transfer fails with "prefill has computed another prompt".
-        * after: an event or function, as in ``send``. Prefill gets the pages once it returns True.
-          Give it if work that is queued on the device may still access them, such as the last pass
-          of their previous request.
+        * after: what must happen before prefill gets the pages, as in ``send``. Work that is queued
+          on the device may still access them, such as the last pass of their previous request. So
+          by default, a pool on a GPU waits for the calling thread's current stream.
         * digest_bytes: the length of the digest, for an engine that compares the prompt itself and
           gives no ``expect``. ``aux()`` has the payload of only one prefill rank, so kvpoll checks
           that the payloads of the others begin with the same ``digest_bytes`` bytes.
@@ -71,11 +72,14 @@ class DecodeTransfer(Transfer):
         * for a duplicate page, or a page outside the pool;
         * with neither ``expect`` nor ``digest_bytes``, unless ``Settings.skip_checks`` has
           "prompt";
-        * with both of them, or with a ``digest_bytes`` that no payload can have.
+        * with both of them, or with one that no payload can have, as without aux rows;
+        * without ``after``, if the current stream is being captured into a CUDA graph.
         """
-        if digest_bytes:
-            self._check_digest_bytes(digest_bytes, expect)
-        elif not expect and "prompt" not in self._client.settings.skip_checks:
+        if digest_bytes and expect:
+            raise TransferError("publish: expect is compared whole; leave digest_bytes out")
+        if digest_bytes or expect:
+            self._check_digest_bytes(digest_bytes or len(expect))
+        elif "prompt" not in self._client.settings.skip_checks:
             raise TransferError(f"publish: {self.rid} {NEEDS_DIGEST}")
         given = page_list(pages)
         work = self._device_work("publish", after)
@@ -103,14 +107,18 @@ class DecodeTransfer(Transfer):
         self._call_rank(self._rank.publish, given or NO_PAGES, work)
         return True
 
-    def _check_digest_bytes(self, digest_bytes: int, expect: bytes) -> None:
-        if expect:
-            raise TransferError("publish: expect is compared whole; leave digest_bytes out")
-        limit = self._client.settings.layout.row_bytes - ROW_BYTES
+    def _check_digest_bytes(self, digest_bytes: int) -> None:
+        layout = self._client.settings.layout
+        if not layout.rows:
+            raise TransferError(
+                "publish: the digest of the prompt arrives in an aux row, and the layout has none; "
+                "give the Layout of both sides rows >= 1"
+            )
+        limit = layout.row_bytes - ROW_BYTES
         if type(digest_bytes) is not int or not 0 < digest_bytes <= limit:
             raise TransferError(
-                f"publish: digest_bytes is {digest_bytes!r}, and a payload has at most {limit} "
-                "bytes; give the length of the digest with which it begins"
+                f"publish: the digest has {digest_bytes!r} bytes, and a payload at most {limit}; "
+                "give the digest with which it begins as expect, or its length as digest_bytes"
             )
 
     def commit(self) -> None:
@@ -119,7 +127,8 @@ class DecodeTransfer(Transfer):
         A second call has no effect.
 
         Call ``release`` when the request has ended. Raises TransferError unless the state is
-        Success, and after ``abort``, ``release`` or the endpoint's ``close``.
+        Success, and after ``abort``, ``release`` or the endpoint's ``close``. If the layout has
+        ``stamped``, it also raises until the engine has read ``stamp()``.
         """
         with self._call_lock:
             if self._is_committed:
@@ -132,6 +141,11 @@ class DecodeTransfer(Transfer):
                 raise TransferError(
                     f"commit: {self.rid} was given up before; "
                     "its pages may belong to another transfer"
+                )
+            if self._client.settings.layout.stamped and not self._has_read_stamp:
+                raise TransferError(
+                    f"commit: the KV of {self.rid} may be from other weights; "
+                    "first compare stamp() with this rank's, and abort if they differ"
                 )
             # ``close`` takes no lock. It sets ``is_closed`` before it reads this flag, so one of
             # the two calls always sees the other.
@@ -160,12 +174,13 @@ class DecodeTransfer(Transfer):
     def stamp(self) -> bytes | None:
         """Return the data of prefill's stamp, from Success until ``release``.
 
-        Returns None if prefill's layout has no ``stamped``. Returns b"" if the stamp cannot be
-        read, which includes whenever ``aux`` returns None.
+        Returns None if the layout has no ``stamped``. Returns b"" if the stamp cannot be read,
+        which includes whenever ``aux`` returns None.
 
         It is also b"" if the KV came from two process instances of prefill. Only one rank sends the
         stamp, so it would not describe the weights of the other instance.
         """
+        self._has_read_stamp = self._shown.poll == SUCCESS
         row = self.aux()
         if row is None or self._has_several_instances:
             return b""
@@ -184,7 +199,7 @@ class DecodeTransfer(Transfer):
         if not self._is_published:
             return "this engine to call publish"
         if not all(work.is_over for work in self._device):
-            return "the event that was given to publish(after=)"
+            return "the device's work before publish, or the event that was given as after="
         return f"the prefill engine at {self._bootstrap} to send the KV of room {self.room}"
 
     def has_expected_payload(self, index: int) -> bool:
@@ -196,6 +211,12 @@ class DecodeTransfer(Transfer):
             own = Incarnation(*self.pending.pair, self._rank.epoch)
             self._rank.host.explain(own, NO_PAYLOAD)
         return row is not None and row.payload.startswith(self._expected)
+
+    def lacks_stamp(self, index: int) -> bool:
+        """Return whether this aux row is whole, and has no stamp."""
+        row = self._read_row(index)
+        data = self._client.pool.get_row(index) if row is not None else b""
+        return row is not None and aux_row.unpack_stamp(data, row) is None
 
     def _read_row(self, index: int) -> aux_row.AuxRow | None:
         """Return the contents of an aux row, unless it is invalid or belongs to another request."""

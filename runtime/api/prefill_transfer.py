@@ -82,10 +82,12 @@ class PrefillTransfer(Transfer):
           earlier sends. Each decode rank gets the layers and heads that it needs. The pages must
           not change until ``pages_reusable``. Several transfers may send the same pages.
         * last: these are the final pages. Only then may ``pages`` be empty.
-        * after: for KV that is still being computed, an event with ``query()`` (``torch.Event``) or
-          a function. The pages are read once it returns True. It must not block or be a coroutine
-          function. ``pages_reusable`` waits for it too, so it must also become True if the request
-          fails.
+        * after: what must happen before the pages are read. The call itself never blocks. By
+          default, a pool on a GPU waits for the work that is queued on the calling thread's current
+          stream, and a pool in host memory for nothing. False waits for nothing. Work on another
+          stream needs an event with ``query()`` (``torch.Event``), or a function that returns True
+          once it is done. That must not block or be a coroutine function. ``pages_reusable`` waits
+          for it too, so it must also become True if the request fails.
 
         The other arguments go into the aux row, and need ``last``. Pass them on every rank of the
         last pipeline stage, since each decode rank gets its row from only one of them.
@@ -104,7 +106,8 @@ class PrefillTransfer(Transfer):
 
         * before WaitingForInput, after the last pages, or after ``release``;
         * for a page outside the pool, or for no pages without ``last``;
-        * for aux data that does not fit its field or row, or if the layout has no aux rows.
+        * for aux data that does not fit its field or row, or if the layout has no aux rows;
+        * without ``after``, if the current stream is being captured into a CUDA graph.
         """
         given = page_list(pages)
         work = self._device_work("send", after)
@@ -226,5 +229,5 @@ class PrefillTransfer(Transfer):
         if not self._sent_last:
             return "this engine to call send(..., last=True)"
         if not all(work.is_over for work in self._device):
-            return "the event that was given to send(after=)"
+            return "the device's work before send, or the event that was given as after="
         return "its KV to reach decode"

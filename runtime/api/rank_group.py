@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, Protocol, TypeVar
+from typing import Any, Final, Generic, Literal, Protocol, TypeVar
 
 from kvpoll.runtime.api.callbacks import is_async
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
+from kvpoll.runtime.api.endpoint import DecodeEndpoint
+from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import SUCCESS, TransferError
 from kvpoll.runtime.pools.aux_row import AuxRow
@@ -32,11 +34,16 @@ Reports = Mapping[str, tuple[int, str | None, bool]]
 pages.
 """
 
+StampProblem = Callable[[str, bytes], str | None]
+
+NO_VERDICT: Final = "stamp_problem must return None or a failure cause"
+
 
 class _Admits(Protocol[T_co]):
     """Matches a prefill or decode endpoint. Its ``admit`` gives the type of the transfers."""
 
     profile: Profile
+    settings: Settings
 
     def admit(self, *arguments: Any, **more: Any) -> T_co: ...
 
@@ -90,6 +97,10 @@ class RankGroup(Generic[T]):
     * endpoint: this rank's endpoint.
     * all_gather: the engine's blocking collective. It takes this rank's message, and returns those
       of all ranks in the order of the ranks. A message can be pickled, or sent as JSON.
+    * stamp_problem(rid, stamp): compares a request's ``stamp()`` with this rank's weights. It
+      returns None if they are equal, and else the failure cause, with which the request fails on
+      all ranks. So does an exception. It is called in each step from this rank's Success until the
+      ranks agree. Give it on decode if the layout has ``stamped``; TransferError is raised without.
     * waits_for_device: leave it out; False raises TransferError.
 
     To cancel a request, ``abort`` its transfer on any rank and from any thread. If the ranks are
@@ -105,6 +116,7 @@ class RankGroup(Generic[T]):
         endpoint: _Admits[T],
         all_gather: Callable[[Reports], Sequence[Reports]],
         *,
+        stamp_problem: StampProblem | None = None,
         waits_for_device: bool = True,
     ) -> None:
         if is_async(all_gather):
@@ -115,6 +127,13 @@ class RankGroup(Generic[T]):
             raise TransferError(
                 "waits_for_device=False would free pages that the device still uses; leave it out"
             )
+        has_stamps = bool(endpoint.settings.layout.stamped)
+        if has_stamps and stamp_problem is None and isinstance(endpoint, DecodeEndpoint):
+            raise TransferError(
+                "the layout has stamped, so nothing would compare the weights; give RankGroup "
+                "stamp_problem=lambda rid, stamp: weights.problem(stamp)"
+            )
+        self._stamp_problem = stamp_problem if has_stamps else None
         self._profile = endpoint.profile
         self._all_gather = all_gather
         self._requests: dict[str, _Request[T]] = {}
@@ -144,7 +163,7 @@ class RankGroup(Generic[T]):
         """
         # The copy lets another thread add a request meanwhile.
         requests = self._requests.copy()
-        own = {rid: _report(request) for rid, request in requests.items()}
+        own = {rid: self._report(rid, request) for rid, request in requests.items()}
         gathered = self._all_gather(own)
 
         # The ranks may have added requests in different orders, so all follow that of rank 0.
@@ -201,18 +220,32 @@ class RankGroup(Generic[T]):
             rid=rid, kind=request.agreed, transfer=transfer, cause=decision.cause, aux=request.aux
         )
 
+    def _report(self, rid: str, request: _Request[T]) -> tuple[int, str | None, bool]:
+        """Return this rank's entry of ``Reports``. After a Success, also read the aux row."""
+        transfer = request.transfer
+        poll = transfer.poll()
+        report = Report(poll=int(poll), cause=transfer.failure)
+        if request.agreed in ("succeeded", "failed"):
+            return report.poll, report.cause, transfer.is_released and transfer.pages_reusable
+        if poll is SUCCESS and isinstance(transfer, DecodeTransfer):
+            # An abort gives the aux row back, so it must be read before the check below.
+            request.aux = request.aux or transfer.aux()
+            self._compare_stamp(rid, transfer)
+        # The poll stays Success after an abort, so the other ranks would not learn of it.
+        if transfer.given_up_as is not None or transfer.is_released:
+            report = given_up(transfer.given_up_as or "released", report)
+        return report.poll, report.cause, False
 
-def _report(request: _Request[T]) -> tuple[int, str | None, bool]:
-    """Return this rank's entry of ``Reports``. After a Success, also keep the aux data."""
-    transfer = request.transfer
-    poll = transfer.poll()
-    report = Report(poll=int(poll), cause=transfer.failure)
-    if request.agreed in ("succeeded", "failed"):
-        return report.poll, report.cause, transfer.is_released and transfer.pages_reusable
-    if poll is SUCCESS and request.aux is None and isinstance(transfer, DecodeTransfer):
-        # An abort gives the aux row back, so it must be read before the check below.
-        request.aux = transfer.aux()
-    # The poll stays Success after an abort, so the other ranks would not learn of it.
-    if transfer.given_up_as is not None or transfer.is_released:
-        report = given_up(transfer.given_up_as or "released", report)
-    return report.poll, report.cause, False
+    def _compare_stamp(self, rid: str, transfer: DecodeTransfer) -> None:
+        """Abort a transfer whose KV is not known to be from this rank's weights."""
+        if self._stamp_problem is None or transfer.given_up_as is not None:
+            return
+        try:
+            problem = self._stamp_problem(rid, transfer.stamp() or b"")
+        except Exception as error:  # The other ranks wait for this one in the collective.
+            transfer.abort(error)
+            return
+        if problem is not None:
+            # True and False are refused too, since either could mean "equal".
+            is_cause = isinstance(problem, str) and problem
+            transfer.abort(problem if is_cause else f"aborted: {NO_VERDICT}, not {problem!r}")

@@ -7,6 +7,7 @@ from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import SUCCESS, WAITING, KVPoll
 from kvpoll.runtime.hosting.host import Host
+from kvpoll.runtime.pools.aux_row import UNSTAMPED_PREFILL
 from kvpoll.runtime.pools.page_list import NO_PAGES, PageMask
 from kvpoll.spec.trace import Computed
 from kvpoll.spec.vocabulary import Incarnation
@@ -91,6 +92,8 @@ class DecodeClient(RankClient):
             if entry is not None and self.rank.config.groups:
                 transfer.absent_layers = self._absent_layers(entry)
             if entry is not None and self.settings.layout.stamped:
+                if transfer.lacks_stamp(entry.row):  # A prefill of 0.10 does not refuse that.
+                    return KVPoll.Failed, f"layout_mismatch: {UNSTAMPED_PREFILL}"
                 routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
                 epochs = {route.epoch for route in routes if not route.dummy}
                 transfer._has_several_instances = len(epochs) > 1

@@ -39,7 +39,7 @@ from kvpoll.runtime.api.transfer_state import (
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.pools.page_list import are_below
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.system import clock
+from kvpoll.runtime.system import clock, streams
 from kvpoll.statemachine.ranks.rank import Rank
 
 _log = logging.getLogger("kvpoll.runtime")
@@ -269,12 +269,21 @@ class Transfer(Handled):
         """Return whether the request's pages may go to another request. Once true, it stays true.
 
         It needs three things: the engine has called ``release``, no transfer can read or write the
-        pages, and every event given as ``after`` has happened.
+        pages, and all that ``send`` or ``publish`` has waited for (``after``) has happened.
         """
         return self._is_left_to_device() and all(work.has_ended() for work in self._device)
 
     def _device_work(self, call: str, after: object) -> callbacks.DeviceWork | None:
-        if after is None:
+        """Return what a call's pages must wait for, given its argument ``after``."""
+        pool = self._client.settings.pool  # The client's own may be a mirror in host memory.
+        if after is None and pool is not None and pool.gpu is not None:
+            after = streams.end_of_queued_work(pool.gpu)
+            if after is None:
+                raise TransferError(
+                    f"{call}: the current stream is being captured into a CUDA graph, so its "
+                    f"kernels have not run; call {call} after the graph's replay"
+                )
+        if after is None or after is False:
             return None
         return callbacks.DeviceWork.of(call, after, self._client.host.device_waiter)
 
@@ -405,6 +414,8 @@ class Transfer(Handled):
         """
         if not isinstance(cause, str):
             cause = f"aborted: {type(cause).__name__}: {cause}".removesuffix(": ")
+        # A client's JSON can hold a lone surrogate, which a trace could not encode.
+        cause = cause.encode(errors="backslashreplace").decode()
         with self._lock_unless_closing():
             if self._is_released or self._is_committed:
                 return

@@ -172,6 +172,12 @@ def unpack_stamp(data: bytes | bytearray | memoryview, row: AuxRow) -> bytes | N
     return stamp if zlib.crc32(stamp) == checksum else b""
 
 
+UNSTAMPED_PREFILL: Final = (
+    "the layout of decode has stamped, and that of prefill has not, so the weights cannot be "
+    "compared; set it on both sides"
+)
+
+
 def lacks_stamps(peer: str) -> str:
     """Why an engine that compares weights by stamps refuses a peer without them."""
     return (

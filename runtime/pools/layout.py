@@ -498,8 +498,8 @@ def _size_contradiction(layout: Layout) -> str | None:
 
 
 def _total_contradiction(layout: Layout) -> str | None:
-    planes = [plane for group in (layout, *layout.more) for plane in group.planes]
-    if len(set(planes)) < len(planes):
+    # Decode finds unwritten layers by their ids alone, whatever the kinds of their groups.
+    if len(set(layout.all_layers)) < len(layout.all_layers):
         return "two groups have the same layer; give each cache of a layer a layer id of its own"
     if layout.total_bytes > BYTES_MAX:
         return f"{layout.total_bytes} bytes; that is no memory"

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
+from kvpoll.runtime.pools.aux_row import UNSTAMPED_PREFILL
 from kvpoll.runtime.pools.axes import misreading
 from kvpoll.runtime.pools.layout import BLOCK_SIZE, DISTINCT_HEADS, PAGE_RATIO_MAX, Layout
 from kvpoll.statemachine.groups import partners, unmatched
@@ -43,7 +44,9 @@ def mismatch(prefill: Layout, decode: Layout) -> str | None:
 
     Dtypes are compared by name, as in SGLang: an equal size is not enough.
     """
-    if prefill.stamped and decode.stamped:
+    if decode.stamped:
+        if not prefill.stamped:
+            return UNSTAMPED_PREFILL
         prefill = _without_weights(prefill, prefill.stamped)
     elif decode.weights and not prefill.weights:
         return (

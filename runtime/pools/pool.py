@@ -44,6 +44,7 @@ class KVPool:
 
     * layout: the layout, with the real offsets.
     * kind: "host" or "cuda".
+    * gpu: the index of its CUDA device, or None.
 
     A *plane* is one tensor of the pool, such as the keys of one layer. Methods name it by a layer
     and a part ("k", "v", "kv" or "latent"), and count pages from 0 within that layer's group. They
@@ -53,6 +54,7 @@ class KVPool:
     def __init__(self, layout: Layout, regions: Sequence[Region]) -> None:
         self.layout = layout
         self.kind = regions[0].kind
+        self.gpu: int | None = regions[0].keep.device.index if self.kind == "cuda" else None
         self._regions = tuple(regions)
         self._side = SideStream(regions[0].keep)
         self._region_bytes = [bytes_of(region) for region in regions]

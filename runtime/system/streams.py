@@ -1,4 +1,4 @@
-"""Creates CUDA streams that nobody else in the process has.
+"""Creates CUDA streams that nobody else in the process has, and marks the end of the engine's.
 
 ``torch.cuda.Stream`` returns one of 32 pooled streams in turn, which may be the model's. A copy on
 that one would wait for the forward pass, or end up in a graph that is being captured.
@@ -34,6 +34,22 @@ def own_stream(torch: Any, gpu: int) -> Any:
     stream = torch.cuda.ExternalStream(handle, gpu)
     weakref.finalize(stream, _idle[gpu].append, handle)
     return stream
+
+
+def end_of_queued_work(gpu: int) -> Any:
+    """Return an event that follows the work on the calling thread's current stream of this GPU.
+
+    Returns None if that stream is being captured, since the event would become a part of the graph.
+    """
+    import torch
+
+    cuda: Any = torch.cuda
+    with cuda.device(gpu):
+        if cuda.is_current_stream_capturing():
+            return None
+        event = cuda.Event(blocking=True)  # A wait for any other kind spins.
+        event.record()
+    return event
 
 
 def _create(torch: Any, gpu: int) -> int:

@@ -56,6 +56,11 @@ def capturing(graph: Graph, capture_error_mode: str = "global") -> Iterator[None
         graph.capture_end()
 
 
+def is_capturing() -> bool:
+    """``torch.cuda.is_current_stream_capturing``. A capture stays on its thread's stream here."""
+    return any(graph.thread is threading.current_thread() for graph in _captures.copy())
+
+
 def check(call: str, *, in_every_mode: bool = False) -> None:
     """Raise if a capture forbids this potentially unsafe call.
 

@@ -40,6 +40,7 @@ def install() -> object:
         get_device_properties=lambda device: SimpleNamespace(uuid=f"emulated-{index_of(device)}"),
         graph=graphs.capturing,
         is_available=_is_available,
+        is_current_stream_capturing=graphs.is_capturing,
         set_device=streams.set_device,
         stream=streams.stream_selected,
         synchronize=lambda device=None: GPUS[index_of(device)].use().synchronize(),

@@ -462,10 +462,10 @@ class Sender(Transfer[PrefillTransfer], BaseKVSender):
                 payload=self.prompt + payload,
                 optional_payload=draft_payload,
                 stamp=row.stamp,
-                after=after,
+                after=after or False,
             )
         elif missing:
-            self.admitted.send(missing, after=after)
+            self.admitted.send(missing, after=after or False)
 
     def abort(self) -> None:
         """Abort the transfer. SGLang also does so for its own failures, which keep their status."""
@@ -558,7 +558,7 @@ class Receiver(Transfer[DecodeTransfer], BaseKVReceiver):
             self.kv_mgr.pages.published(kv_indices, state_indices),
             expect=b"" if self.adapter else self.prompt,
             digest_bytes=identity.DIGEST_BYTES if self.adapter else 0,
-            after=self.kv_mgr.streams.before_publish(),
+            after=self.kv_mgr.streams.before_publish() or False,
         )
 
     def recompute_failed(self, problem: str | Exception) -> None:

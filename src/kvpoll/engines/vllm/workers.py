@@ -446,7 +446,7 @@ class PrefillWorker(Worker[PrefillTransfer]):
             first_token=None if offer is None else offer.token,
             payload=digest,
             optional_payload=self._window_blocks if offer is None else offer.payload(),
-            after=event,
+            after=event or False,
             stamp=stamp,
         )
 
@@ -559,9 +559,8 @@ class DecodeWorker(Worker[DecodeTransfer]):
         return transfer
 
     def _submit(self, transfer: DecodeTransfer, blocks: Blocks, digest: bytes) -> None:
-        transfer.publish(
-            self.caches.pages(blocks), expect=digest, after=self.publish_after[transfer.rid]
-        )
+        after = self.publish_after[transfer.rid] or False
+        transfer.publish(self.caches.pages(blocks), expect=digest, after=after)
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():

@@ -1,9 +1,11 @@
 """A newcomer's mistake gets a message that names it."""
 
-import pytest
-from support.endpoint_stage import LIMIT_S, Stage
+from dataclasses import replace
 
-from kvpoll.runtime import BadInput, KVPoll, Layout
+import pytest
+from support.endpoint_stage import LAYOUT, LIMIT_S, Stage
+
+from kvpoll.runtime import BadInput, KVPoll, Layout, TransferError
 
 
 def test_a_count_in_place_of_the_layers():
@@ -28,6 +30,24 @@ def test_a_forgotten_payload_is_told_from_a_wrong_one(payload):
         assert target.wait(timeout_s=LIMIT_S) is KVPoll.Failed
         assert target.failure.startswith("prefill has computed another prompt: ")
         assert ("prefill sent no payload" in target.failure) == (not payload)
+
+
+@pytest.mark.parametrize("digest", [{"expect": b"prompt"}, {"digest_bytes": 6}], ids=str)
+def test_a_digest_without_aux_rows_is_not_blamed_on_the_prompt(digest):
+    with Stage(layout=replace(LAYOUT, rows=0)) as stage:
+        _, target = stage.admit()
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        with pytest.raises(TransferError, match="rows >= 1"):
+            target.publish([0], **digest)
+
+
+@pytest.mark.parametrize("kind", ["mha", "mla"])
+def test_two_groups_with_one_layer_id(kind):
+    """One group's writer would count for the other's layer, which then stayed unwritten."""
+    indexer = replace(LAYOUT, layers=(1, 2), kind=kind, heads=1, rows=0, name="indexer")
+    with pytest.raises(BadInput, match="two groups have the same layer"):
+        replace(LAYOUT, name="full", more=(indexer,))
+    assert replace(LAYOUT, name="full", more=(replace(indexer, layers=(2, 3)),)).more
 
 
 def test_pages_for_a_decode_that_wants_none_are_counted_right():

@@ -64,7 +64,7 @@ def test_a_healthy_request_names_its_next_step_and_no_problem():
         assert source.describe().endswith("this engine to call send(..., last=True)")
         computed = []
         source.send([1], last=True, after=lambda: bool(computed))
-        assert source.describe().endswith("the event that was given to send(after=)")
+        assert source.describe().endswith("the event that was given as after=")
         computed.append(True)
         target.wait(timeout_s=LIMIT_S)
         assert target.describe() == "7/0 is Success"
