@@ -13,7 +13,16 @@ from __future__ import annotations
 import functools
 import re
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, NewType
+
+OwnName = NewType("OwnName", str)
+"""The name that a rank gives itself. With its epoch, it identifies one process.
+
+A request may call the same rank something else, such as ``localhost:8998/tp1``. Such a name is a
+plain ``str``, and serves only to find the rank. Transports and the control plane take an
+``OwnName``, so the type checker rejects the other kind there. Make one only from what the rank
+itself has sent or registered.
+"""
 
 NodeRole = Literal["prefill", "decode", "bootstrap", "router"]
 

@@ -17,6 +17,7 @@ from kvpoll.runtime.hosting.lookups import listing_of, plan_of
 from kvpoll.runtime.hosting.releases import prefill_refusal
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.log_escaping import escaped
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.groups import required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks, unwritten_layers
@@ -30,7 +31,7 @@ POLLS_A_PING: Final = 50
 
 def look_up_ranks(
     client: BootstrapClient, topology: Topology, config: RankConfig, allowed: AllowedPrefills
-) -> dict[str, Listing]:
+) -> dict[OwnName, Listing]:
     """Return each prefill rank that a decode rank uses, by name. Raises BadInput."""
     sizes = plan_of(topology, mla=False).sizes
     ranks = {}
@@ -39,7 +40,7 @@ def look_up_ranks(
         for place in pipeline:
             rank = _look_up(client, place, allowed)
             default_name = rank_name(client.address, sizes, place.dp, place.pp, place.tp)
-            ranks[rank.own_name or default_name] = rank
+            ranks[rank.own_name or OwnName(default_name)] = rank
             stages.append(rank.layers)
         if all(stages):
             problem = unwritten_layers(required_layers(config.all_groups, stages), stages)
@@ -81,7 +82,7 @@ class RoundTrips:
     Only ``problem`` runs in the caller's thread, and all else in the endpoint's.
     """
 
-    def __init__(self, host: Host, ranks: dict[str, Listing]) -> None:
+    def __init__(self, host: Host, ranks: dict[OwnName, Listing]) -> None:
         self._host = host
         self._addresses = {name: str(rank.address) for name, rank in ranks.items()}
         self._awaits_fit = set(ranks)
@@ -119,7 +120,7 @@ class RoundTrips:
                 self._ping(name, self._addresses[name])
         self._polls += 1
 
-    def _ping(self, name: str, address: str) -> None:
+    def _ping(self, name: OwnName, address: str) -> None:
         plane = self._host.plane
         plane.send(address, name, None, Ping(0))
         query = FitQuery(self._host.pool.layout.to_bytes(), self._host.transport.name)
@@ -128,7 +129,7 @@ class RoundTrips:
         if plane.is_rejected(address):
             self._end(f"the rank at {address} rejects this rank's secret; give both the same one")
 
-    def _take_fit(self, name: str, problem: str | None) -> None:
+    def _take_fit(self, name: OwnName, problem: str | None) -> None:
         if name not in self._awaits_fit:
             return
         self._awaits_fit.remove(name)

@@ -10,6 +10,7 @@ from typing import Final
 import zmq
 
 from kvpoll.runtime.control.messages import Message
+from kvpoll.spec.node_name import OwnName
 
 FAILED: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -90,7 +91,7 @@ class Channel:
     heard: float
     search: FamilySearch | None
     waiting: list[Message] = field(default_factory=list)
-    target: tuple[str, int | None] = ("", None)
+    target: tuple[OwnName, int | None] = (OwnName(""), None)
     is_refused: bool = False
     rejections: int = 0
     failed_handshakes: int = 0

@@ -30,6 +30,7 @@ from kvpoll.runtime.pools.page_list import TUPLE_PAGES_MAX, PageList
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.plans.ranges import as_bytes
 from kvpoll.spec import RELEASE
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.mapping import Sizes
 
@@ -50,6 +51,7 @@ REASONS: Final = ("malformed", "wrong_version")
 """Why ``decode`` refuses."""
 
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+RankName = Annotated[OwnName, Meta(min_length=1, max_length=NAME_CHARS_MAX)]
 Cause = str | None
 Index = Annotated[int, Meta(ge=0, le=65_535)]
 Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -89,11 +91,11 @@ class Envelope(_Array, frozen=True):
       epoch, as in a probe.
     """
 
-    node: Name
+    node: RankName
     epoch: Count
     endpoint: Endpoint
     serial: Count
-    target: Name
+    target: RankName
     target_epoch: Count | None = None
 
 

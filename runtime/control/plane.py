@@ -71,6 +71,7 @@ from kvpoll.runtime.system.forks import keep_port_from_children
 from kvpoll.runtime.system.logs import Moments, is_due
 from kvpoll.runtime.system.port_limits import BACKLOG, CONTROL
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.hosting.serials import Serials
 
@@ -177,7 +178,7 @@ class ControlPlane:
         * clock: returns seconds. By default it is the protocol time of ``system/clock.py``.
         """
         check_settings(node, epoch, secret, host, port, advertise)
-        self.node = node
+        self.node = OwnName(node)
         self.epoch = epoch
         self.defects = threads.Defects(node)
         self.sent = 0
@@ -405,7 +406,12 @@ class ControlPlane:
     # -- sending
 
     def send(
-        self, endpoint: str, node: str, epoch: int | None, message: Message, may_wait: bool = False
+        self,
+        endpoint: str,
+        node: OwnName,
+        epoch: int | None,
+        message: Message,
+        may_wait: bool = False,
     ) -> bool:
         """Queue a message for the instance ``epoch`` of ``node`` (None: any). Never blocks.
 

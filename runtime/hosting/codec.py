@@ -14,6 +14,7 @@ from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import believes_in_attempts, sends_again
@@ -114,7 +115,7 @@ class Codec:
         self._can = writes.can
         self._layout = writes.pool.layout
         self._encoded_layout = self._layout.to_bytes()
-        self._has_generations = write_guard == "generations"
+        self._checks_writes = write_guard == "generations" or not self._transport.caps.one_sided
         self._reasons = reasons
         self._presumed = presumed
         self._descriptors = Repeats()
@@ -123,7 +124,7 @@ class Codec:
         profile = rank.host.profile
         self._sends_digests = sends_again(profile) and believes_in_attempts(profile)
         # The decode instances that have been told of an unknown digest, and owe the full value.
-        self._reported: dict[tuple[str, int], None] = {}
+        self._reported: dict[tuple[OwnName, int], None] = {}
 
     def encode(self, peer: PeerInstance, message: Message) -> wire.Message:
         """Build the wire message."""
@@ -178,12 +179,8 @@ class Codec:
         """Encode decode's pages, and give the peer access to them."""
         pages = pack_pages(destination.pages)
         descriptor = self._invite(peer, destination)
-        checks_writes = self._has_generations or not self._transport.caps.one_sided
-        # All prefill ranks write to the same pages. So this is done once, for the one with the aux
-        # row.
-        if destination.row is not None and checks_writes:
-            published = Published(self._layout, destination.pages, destination.row)
-            self._transport.accept(destination.incarnation, published)
+        if self._checks_writes and destination.pages:
+            self._accept(destination)
 
         layout = self._encoded_layout
         if self._sends_digests:
@@ -206,6 +203,16 @@ class Codec:
         wire_type = wire.AskingMetadata if destination.asks_first else wire.Metadata
         return wire_type(*fields, descriptor, layout)
 
+    def _accept(self, destination: Destination) -> None:
+        """Let the transport fill a room's pages and its aux row, for the ranks that are invited.
+
+        This is done for each of them, because any can be the first to get its Metadata.
+        """
+        own = destination.incarnation
+        entry = self._rank.entries.get(own.pair)
+        if entry is not None and entry.incarnation == own:
+            self._transport.accept(own, Published(self._layout, destination.pages, entry.row))
+
     def _invite(self, peer: PeerInstance, destination: Destination) -> bytes:
         """Let a prefill rank reach this one's transport. Returns the descriptor that it needs."""
         if not destination.pages:  # A rank that writes nothing needs no access.
@@ -217,7 +224,7 @@ class Codec:
             return self._can.fence.invite(peer.own_name, own, destination.generation)
         return self._transport.invite(peer.own_name, own)
 
-    def send_in_full(self, node: str, epoch: int) -> None:
+    def send_in_full(self, node: OwnName, epoch: int) -> None:
         """Send a peer the whole descriptor and layout again, because messages have been lost."""
         if self._rank.role == "receiver":
             self._drop((node, epoch))
@@ -228,7 +235,7 @@ class Codec:
         if peer.has_ended or self._rank.role == "receiver":
             self._drop((peer.own_name, peer.epoch))
 
-    def _drop(self, instance: tuple[str, int]) -> None:
+    def _drop(self, instance: tuple[OwnName, int]) -> None:
         self._descriptors.forget(instance)
         self._layouts.forget(instance)
 
@@ -269,9 +276,10 @@ class Codec:
 
     def deliver(self, node: str, envelope: Envelope, message: OfRank) -> None:
         """Decode a message of the peer ``node``, and pass it to the rank."""
-        self._rank.receive(self._decode(node, envelope.epoch, message))
+        self._rank.receive(self._decode(node, envelope, message))
 
-    def _decode(self, node: str, epoch: int, message: OfRank) -> Message:
+    def _decode(self, node: str, envelope: Envelope, message: OfRank) -> Message:
+        epoch = envelope.epoch
         if isinstance(message, wire.Goodbye):
             return Goodbye(
                 addressed=Incarnation(room=0, attempt=0, epoch=self._rank.epoch),
@@ -281,7 +289,7 @@ class Codec:
         addressed = message.incarnation
         match message:
             case wire.Metadata():
-                return Metadata(addressed, self._destination(node, epoch, message))
+                return Metadata(addressed, self._destination(envelope, message))
             case wire.Status():
                 if self._presumed is not None and message.outcome == "Success":
                     self._presumed.quiet(addressed, message.index)
@@ -322,7 +330,8 @@ class Codec:
             case wire.Leaving():
                 return Leaving(addressed=addressed, node=node, sender_epoch=epoch)
 
-    def _destination(self, node: str, epoch: int, message: wire.Metadata) -> Destination:
+    def _destination(self, envelope: Envelope, message: wire.Metadata) -> Destination:
+        node, epoch = envelope.node, envelope.epoch
         groups = self._writes.groups_in(message.layout)
         # A list that is too long is refused later, and one page beyond the limit shows that.
         pages_max = self._writes.most_pages(groups) + 1
@@ -348,7 +357,7 @@ class Codec:
             pages=pages,
             row=None if message.row < 0 else message.row,
             siblings=message.required,
-            memory=Reach(message.descriptor, message.layout, epoch),
+            memory=Reach(message.descriptor, message.layout, node, epoch),
             nbytes=page_bytes * len(pages) + len(message.descriptor) + len(message.layout),
             asks_first=asks_first,
             groups=groups,

@@ -5,7 +5,8 @@ shows that a rank exists and has the secret. Until then:
 
 * Few such ranks are contacted at a time, since each takes sockets and heartbeats.
 * Over a one-sided transport, the addresses of decode's pages stay here. A rank that never got them
-  cannot write, so a failed request's pages are free without its acknowledgement.
+  cannot write, so a failed request's pages are free without its acknowledgement. The Metadata of a
+  dummy has no address, and goes out at once: its request can succeed before it has answered.
 
 To the protocol, this is a network that delays a message, and loses it if the request has failed.
 """
@@ -21,7 +22,7 @@ from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.host import PeerInstance
-from kvpoll.statemachine.ranks.messages import Goodbye, Message, Metadata
+from kvpoll.statemachine.ranks.messages import Abort, Goodbye, Message, Metadata
 
 UNANSWERED_A_REPLICA: Final = 16
 UNANSWERED_IN_ALL: Final = 128
@@ -32,7 +33,7 @@ class FirstContacts:
     """Holds the unanswered peers of a decode rank. Only the loop's thread may use it.
 
     send: sends a message that has waited.
-    withholds_pages: the transport is one-sided, so Metadata waits for the first answer.
+    withholds_pages: the transport is one-sided, so pages wait for the first answer.
     """
 
     def __init__(
@@ -84,8 +85,11 @@ class FirstContacts:
             # This process is about to end, and its aborts must leave with it.
             self._withdraw(peer, pair=None)
             self._send(peer, message)
-        elif waiting or (self._withholds_pages and isinstance(message, Metadata)):
+        elif waiting or (self._withholds_pages and _has_pages(message)):
             waiting.append(message)
+            if isinstance(message, Abort):
+                # The generation that the pages were published with may close at any time now.
+                self._withdraw(peer, message.sender.pair)
         else:
             self._send(peer, message)
 
@@ -107,11 +111,15 @@ class FirstContacts:
         waiting = deque(
             message
             for message in self._waiting[peer]
-            if not (isinstance(message, Metadata) and pair in (None, message.addressed.pair))
+            if not (_has_pages(message) and pair in (None, message.addressed.pair))
         )
         self._waiting[peer] = waiting
-        while waiting and not isinstance(waiting[0], Metadata):
+        while waiting and not _has_pages(waiting[0]):
             self._send(peer, waiting.popleft())
+
+
+def _has_pages(message: Message) -> bool:
+    return isinstance(message, Metadata) and bool(message.destination.pages)
 
 
 def _replica(node: str) -> tuple[str, int]:

@@ -39,6 +39,7 @@ from kvpoll.runtime.pools.plan import is_finely_sliced
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.own_host import has_ended
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream, engine_of
 from kvpoll.spec.vocabulary import Incarnation
@@ -143,7 +144,7 @@ class Host:
         self.machines = Machines(protocol, profile, None if watch is None else watch.heeds)
         self.topology = lengths
         self.plane = plane
-        self.node = plane.node
+        self.node: str = plane.node
         self.epoch = plane.epoch
         self.info = info
         self.rng = Random(f"{seed}/{self.node}/{self.epoch}")
@@ -164,12 +165,12 @@ class Host:
 
         self.on_command = on_command
         self._on_tick = on_tick
-        self.fit_listeners: list[Callable[[str, str | None], None]] = []
+        self.fit_listeners: list[Callable[[OwnName, str | None], None]] = []
         self.refusals = Outages(engines_min=1)
         self._sender = ""  # The peer whose message the rank is handling.
         # The start is random, so that no other process has these numbers, even with this epoch.
         self._publications = secrets.randbits(62)
-        self._exit_seen_s: dict[tuple[str, int], float] = {}
+        self._exit_seen_s: dict[tuple[OwnName, int], float] = {}
         with ExitStack() as undo, loop.defects.collecting():
             self._open_transport(memory, undo)
             self.rank: Rank = make_rank(self)
@@ -184,7 +185,7 @@ class Host:
             self.epoch,
             writes=self.info is not None,
             wake=lambda: self.writes.wake(),
-            on_death=lambda node, epoch: self.loop.post(self._saw_close, node, epoch),
+            on_death=lambda node, epoch: self.loop.post(self._saw_close, OwnName(node), epoch),
         )
         undo.callback(opened.transport.close)
         self.transport = opened.transport
@@ -431,7 +432,7 @@ class Host:
                 if peer in self._unanswered:
                     self._unanswered.answered(peer, has_left=kind is wire.Goodbye)
             elif kind in ASKS and is_for_rank:
-                peer = peers.meet(name, Listing(epoch=epoch, address=envelope.endpoint))
+                peer = peers.meet(name, Listing(epoch, envelope.endpoint, own_name=envelope.node))
             if kind is wire.Missed:
                 peers.restored(name)
             elif is_about_peer and is_for_rank:
@@ -559,7 +560,6 @@ class Host:
             peer.features = ()
         if peer.has_ended and self.presumed is not None:
             self.presumed.peer_ended()
-        self.writes.forget(peer.name, peer.epoch)
 
     def probe_peer(self, node: str, peer: PeerInstance) -> None:
         """Send one heartbeat to the address of a peer that has ended."""
@@ -583,13 +583,13 @@ class Host:
             put_newest(self._exit_seen_s, instance, clock.now_s(), ENDED_MAX)
         return clock.now_s() > self._exit_seen_s.get(instance, math.inf) + PLACED_S
 
-    def _saw_close(self, own_name: str, epoch: int) -> None:
+    def _saw_close(self, own_name: OwnName, epoch: int) -> None:
         """Take the transport's report that a peer has closed or exited."""
         for name in self.rank.peers.names_of_instance(own_name, epoch):
             self.rank.peers.closing(name, epoch)
         self.after(EXIT_GRACE_S * self.loop.speed, self._saw_end, own_name, epoch)
 
-    def _saw_end(self, own_name: str, epoch: int) -> None:
+    def _saw_end(self, own_name: OwnName, epoch: int) -> None:
         for name in self.rank.peers.names_of_instance(own_name, epoch):
             self.rank.peers.ended(name, epoch)
 
@@ -640,7 +640,7 @@ class Host:
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         """Report the failed writes to a peer as settled."""
-        self.writes.settle(peer.name, peer.epoch)
+        self.writes.settle(peer.own_name, peer.epoch)
 
     def abandon(self, node: str, own: Incarnation) -> None:
         """Ask the transport to stop the writes of a failed room."""

@@ -15,6 +15,7 @@ from kvpoll.runtime.control.messages import Envelope, Ping, Pong
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system import clock
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import OwnName
 from kvpoll.statemachine.ranks.peers import PeerTable
 
 INSTANCES_MAX: Final = 4096
@@ -34,7 +35,7 @@ class Liveness:
 
     def ask(self, node: str, epoch: int) -> None:
         """Ping an instance."""
-        self._loop.post(self._ping, node, epoch)
+        self._loop.post(self._ping, OwnName(node), epoch)
 
     def alive_s(self, node: str, epoch: int) -> float:
         """Return when the latest ping that an instance has answered was sent, or 0."""
@@ -50,7 +51,7 @@ class Liveness:
         if sent_s > self.alive_s(sender.node, sender.epoch):
             put_newest(self._alive_s, (sender.node, sender.epoch), sent_s, INSTANCES_MAX)
 
-    def _ping(self, node: str, epoch: int) -> None:
+    def _ping(self, node: OwnName, epoch: int) -> None:
         peer = self._peers.find(node, epoch)
         address = self._guests.get((node, epoch)) if peer is None else peer.address
         if address is not None:

@@ -26,7 +26,7 @@ from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.limit_scale import how_to_raise, scale
-from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.node_name import NodeName, OwnName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import engine_of
@@ -367,7 +367,7 @@ def listing_of(listed: Endpoint) -> Listing:
     return Listing(
         epoch=listed.process_epoch or 0,
         address=address,
-        own_name=listed.rank_name,
+        own_name=OwnName(listed.rank_name) if listed.rank_name else None,
         layers=listed.layers or (),
         problem=unusable,
         features=tuple(listed.features or ()),

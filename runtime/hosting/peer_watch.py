@@ -15,6 +15,7 @@ from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.releases import Releases
 from kvpoll.runtime.system.addresses import is_loopback
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import engine_of
 from kvpoll.statemachine.hosting.probes import QuickRetries
@@ -36,7 +37,8 @@ class PeerWatch:
     releases: the kvpoll release of each watched peer by its name, or None if it has reported none.
     unsent: the peers to which a message was dropped. Without a channel, no gap in the serial
         numbers reveals that.
-    on_lost: is called with the name and the epoch of a peer that has just been declared lost.
+    on_lost: is called with the own name and the epoch of a process that is lost, or no longer
+        watched, under all its names.
     """
 
     def __init__(
@@ -46,7 +48,7 @@ class PeerWatch:
         loop: Loop,
         releases: Releases,
         is_decode: bool,
-        on_lost: Callable[[str, int], None],
+        on_lost: Callable[[OwnName, int], None],
     ) -> None:
         self._rank = rank
         self._profile = profile
@@ -59,7 +61,7 @@ class PeerWatch:
         self.watched: dict[PeerInstance, str] = {}
         self.releases: dict[str, str | None] = {}
         self.unsent: set[PeerInstance] = set()
-        self.on_lost = on_lost
+        self._on_lost = on_lost
         self.heartbeats = Heartbeats(
             profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed
         )
@@ -115,6 +117,7 @@ class PeerWatch:
         self.unsent.discard(peer)
         self._index(peer, None)
         self.hang_up(peer.address)
+        self._let_go(peer)
 
     def hang_up_later(self, address: str) -> None:
         """Close the channel to an address after ``LINGER_S``, unless a peer uses it by then."""
@@ -185,7 +188,22 @@ class PeerWatch:
         if peer.state.state == "Lost" and not was_lost:
             if is_unanswered and peer.problem is None:
                 self._explain_silence(peer)
-            self.on_lost(peer.name, peer.epoch)
+            self._let_go(peer)
+
+    def _let_go(self, peer: PeerInstance) -> None:
+        """Report a process as lost, unless it still answers under another name.
+
+        A name under which it has never answered does not count. Requests can bring those up again
+        and again, as long as a bootstrap server lists the dead process.
+        """
+        peers = self._rank.peers
+        for name in peers.names_of_instance(peer.own_name, peer.epoch):
+            other = peers.find(name, peer.epoch)
+            if other is None or other not in self.watched:
+                continue
+            if other.state.state != "Lost" and self.heartbeats.has_answered(other):
+                return
+        self._on_lost(peer.own_name, peer.epoch)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
         """Warn of a prefill rank that has never answered, which suggests a wrong address."""

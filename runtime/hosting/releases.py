@@ -20,6 +20,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import OwnName
 from kvpoll.statemachine.ranks.host import PeerInstance
 
 OLDEST_PEER: Final = (0, 10)
@@ -79,15 +80,15 @@ class Releases:
     def __init__(self, loop: Loop, on_learned: Callable[[PeerInstance], None]) -> None:
         self._loop = loop
         self._on_learned = on_learned
-        self._known: dict[tuple[str, int], str] = {}
+        self._known: dict[tuple[OwnName, int], str] = {}
         self._pausing: set[PeerInstance] = set()
         self._asked: dict[PeerInstance, int] = {}  # How many questions each peer has got.
 
-    def reported(self, node: str, epoch: int) -> str | None:
+    def reported(self, node: OwnName, epoch: int) -> str | None:
         """Return the release of a process, if it is known."""
         return self._known.get((node, epoch))
 
-    def note(self, node: str, epoch: int, release: str) -> None:
+    def note(self, node: OwnName, epoch: int, release: str) -> None:
         """Record the release of a process."""
         put_newest(self._known, (node, epoch), release, RELEASES_MAX)
         for peer in [each for each in self._asked if (each.own_name, each.epoch) == (node, epoch)]:

@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-Instance = tuple[str, int]
+from kvpoll.spec.node_name import OwnName
+
+Instance = tuple[OwnName, int]
 """Identifies a decode rank by its name and epoch."""
 
 LIMIT_S: Final = 30.0

@@ -27,6 +27,7 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
 from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled, engine_of
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
@@ -64,11 +65,12 @@ class Reach(NamedTuple):
 
     descriptor: what decode's transport has given for connecting to it.
     layout: decode's encoded layout.
-    epoch: that of the decode rank.
+    node, epoch: those of the decode rank.
     """
 
     descriptor: bytes
     layout: bytes
+    node: OwnName
     epoch: int
 
 
@@ -170,7 +172,7 @@ class Writes:
                 f"decode published more pages than the {self.pool.layout.page_count} of this "
                 "prefill rank"
             )
-        return self._checked_memory(destination.node, reach.descriptor, reach.layout, reach.epoch)
+        return self._checked_memory(reach)
 
     def most_pages(self, theirs: tuple[PageGroup, ...]) -> int:
         """Return how many pages a decode rank with these groups may publish."""
@@ -203,12 +205,12 @@ class Writes:
             self.pool.layout.outline, Layout.from_bytes(layout).outline, self.has_all_layers
         )
 
-    def _check_memory(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
-        layout_problem = self._layout_problem(layout)
+    def _check_memory(self, reach: Reach) -> str | None:
+        layout_problem = self._layout_problem(reach.layout)
         if layout_problem is not None:
             return layout_problem
         try:
-            self.transport.connect(descriptor, node, epoch)
+            self.transport.connect(reach.descriptor, reach.node, reach.epoch)
         except (BadInput, TransportError, ValueError) as error:
             return str(error)
         return None
@@ -231,17 +233,17 @@ class Writes:
             self._given_up.add(handle)
             self.transport.abort(handle)
 
-    def settle(self, node: str, epoch: int) -> None:
+    def settle(self, node: OwnName, epoch: int) -> None:
         """Report the failed writes to an instance as settled, without waiting for the transport."""
         for handle, write in list(self._failed_to.get((node, epoch), {}).items()):
             self._settle(handle, write)
 
-    def fenced(self, node: str, epoch: int, below: int) -> None:
+    def fenced(self, node: OwnName, epoch: int, below: int) -> None:
         """Settle the writes through the generations under ``below``, which decode has closed."""
         if self.can.agents is not None:
             self.can.agents.generations_closed(node, epoch, below)
 
-    def forget(self, node: str, epoch: int) -> None:
+    def forget(self, node: OwnName, epoch: int) -> None:
         """Disconnect from an instance that is lost or has ended, once all writes to it have
         settled.
         """
@@ -314,6 +316,7 @@ class Writes:
             host.explain(own, str(error))
             host.loop.soon(self._refused, writer, own, serial)
             return
+        reach: Reach = destination.memory
         write = _Write(
             serial=serial,
             own=own,
@@ -322,7 +325,7 @@ class Writes:
             writer=writer,
             nbytes=ranges.total,
             peer=peer,
-            instance=(destination.node, destination.epoch),
+            instance=(reach.node, reach.epoch),
             posted_s=clock.now_s(),
         )
         self._follow(handle, write)
@@ -418,7 +421,7 @@ class Writes:
         plan: Any = copier.copies if self.can.plans == "listed" else copier.plan
         if self.can.plans == "grids":
             plan = partial(plan, may_list=False)
-        peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
+        peer = self.transport.connect(reach.descriptor, reach.node, reach.epoch)
         if row_write is None or destination.row is None:
             return peer, plan(pages, targets)
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, Protocol, TypedDict, get_args
 
 from kvpoll.runtime.transports.interface import Transport
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.vocabulary import Incarnation
 
 Way = Literal["writes", "reads", "sends", "rdma_reads", "tcp", "refused"]
@@ -38,7 +39,7 @@ class PathTaken(TypedDict):
 class Fence(Protocol):
     """Decode can end all writes through one *generation* (``agents/generations.py``)."""
 
-    def invite(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
+    def invite(self, node: OwnName, incarnation: Incarnation, generation: int) -> bytes:
         """``Transport.invite`` for a generation that is open."""
 
     def open_generation(self, generation: int) -> None:
@@ -73,7 +74,7 @@ class Agents(Protocol):
     def write_only(self, delay_s: float) -> None:
         """Prefill may replace its agent once a write has been broken for ``delay_s``."""
 
-    def generations_closed(self, node: str, epoch: int, below: int) -> None:
+    def generations_closed(self, node: OwnName, epoch: int, below: int) -> None:
         """Settle the writes through a decode rank's generations under ``below``."""
 
     def is_dropped(self, handle: int) -> bool:
@@ -108,7 +109,7 @@ class ReadPath(Protocol):
     def writer_hazard(self, features: Sequence[str]) -> str | None:
         """Why the writes of a prefill rank with these features could crash decode, or None."""
 
-    def invite_offers(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
+    def invite_offers(self, node: OwnName, incarnation: Incarnation, generation: int) -> bytes:
         """The descriptor with which ``node`` offers its pages to a room."""
 
     def stop_reads(self, incarnation: Incarnation, then: Callable[[], None]) -> None:
@@ -141,7 +142,7 @@ class Capabilities:
     needs_shared_memory: bool = False
     takes_test_pattern: bool = False
     changed: Callable[[], list[int]] | None = None
-    disconnect: Callable[[str, int], None] | None = None
+    disconnect: Callable[[OwnName, int], None] | None = None
     heard_s: Callable[[Any], float | None] = lambda peer: None
     expire: Callable[[int, str], None] | None = None
     obstacle: Callable[[], str | None] = lambda: None

@@ -23,6 +23,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.vocabulary import Incarnation
 
 Offsets = NDArray[np.int64]
@@ -145,6 +146,9 @@ class Transport(Protocol):
     ``transports.make`` creates it as ``cls(node, epoch, wake, on_death, **options)``.
     ``kvpoll.testing`` has a conformance suite for custom transports. Optional parts are declared in
     ``capabilities.py``.
+
+    A ``node`` is always the name with which that peer has created its own transport, whatever a
+    request calls it. At run time an ``OwnName`` is a ``str``, and a transport may declare it so.
     """
 
     name: str
@@ -157,7 +161,7 @@ class Transport(Protocol):
         Raises TransportError for memory of the wrong kind, or memory that cannot be shared.
         """
 
-    def connect(self, descriptor: bytes, node: str, epoch: int) -> Any:
+    def connect(self, descriptor: bytes, node: OwnName, epoch: int) -> Any:
         """Return a peer for ``post``, given the descriptor that its ``register`` returned. Never
         blocks.
 
@@ -166,7 +170,7 @@ class Transport(Protocol):
         successor serves. Raises TransportError for a descriptor of another transport.
         """
 
-    def let_go(self, node: str) -> None:
+    def let_go(self, node: OwnName) -> None:
         """Release the connections to an owner that is gone or no longer needed. It may be connected
         again.
         """
@@ -197,7 +201,7 @@ class Transport(Protocol):
         ``revoke``. A no-op in a one-sided transport.
         """
 
-    def invite(self, node: str, incarnation: Incarnation) -> bytes:
+    def invite(self, node: OwnName, incarnation: Incarnation) -> bytes:
         """Owner: return the descriptor with which ``node`` writes to this incarnation. Unless the
         transport is one-sided, writers that were not invited are rejected.
         """
@@ -207,7 +211,7 @@ class Transport(Protocol):
         placed any more. After False, the owner must wait for the writers' reports.
         """
 
-    def fence(self, node: str, epoch: int) -> bool:
+    def fence(self, node: OwnName, epoch: int) -> bool:
         """Owner: lock out an instance of a writer that has a successor. True proves that it places
         no more bytes here. False means that it is still connected, so ``on_death`` will report its
         end, or that this cannot be known.

@@ -14,6 +14,7 @@ import functools
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import Pair, Stream
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
@@ -107,7 +108,7 @@ class Listing(NamedTuple):
 
     epoch: int
     address: str | None = None
-    own_name: str | None = None
+    own_name: OwnName | None = None
     layers: tuple[int, ...] = ()
     problem: Problem | None = None
     features: tuple[str, ...] = ()
@@ -137,7 +138,7 @@ class PeerInstance:
     def __init__(self, name: str, listing: Listing) -> None:
         self.name = name
         self.epoch = listing.epoch
-        self.own_name = listing.own_name or name
+        self.own_name = listing.own_name or OwnName(name)  # A simulated rank has only one name.
         self.address = listing.address or name
         self.layers = listing.layers
         self.features = listing.features

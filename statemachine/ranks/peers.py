@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import ClassVar, Final, Protocol
 
 from kvpoll.spec.bounded import put_newest
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.trace import is_of
 from kvpoll.statemachine.decisions import routes_by_address
 from kvpoll.statemachine.ranks.host import Host, Listing, PeerInstance
@@ -95,7 +96,7 @@ class PeerTable:
         """Return this rank's names for a peer that calls itself ``own_name``."""
         return self._aliases.get(own_name) or (own_name,)
 
-    def names_of_instance(self, own_name: str, epoch: int) -> tuple[str, ...]:
+    def names_of_instance(self, own_name: OwnName, epoch: int) -> tuple[str, ...]:
         """Return those of ``names_of`` that do not stand for another process with this epoch.
 
         Another engine can take over an address, and have the same epoch. So none may be left.

@@ -39,6 +39,7 @@ from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.reading.paths import GPU_ONLY
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec import RELEASE
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -297,7 +298,7 @@ class PeerCheck:
         return hint
 
     def _send(self, rank: Endpoint, message: wire.Message) -> None:
-        self._plane.send(_endpoint(rank), str(rank.rank_name), None, message)
+        self._plane.send(_endpoint(rank), OwnName(str(rank.rank_name)), None, message)
 
     def _listen(self, limit_s: float, take: Callable[[wire.Envelope, wire.Message], Any]) -> Any:
         """Pass messages to ``take`` until it returns something true, or the time is over."""

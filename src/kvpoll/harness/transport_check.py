@@ -21,6 +21,7 @@ from kvpoll.runtime.transports.agents.setup_checks import SEE_LOG
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.causes import cause_in
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.vocabulary import Incarnation
 
 NBYTES: Final = 64 << 10
@@ -152,7 +153,7 @@ def _check_write(writer: Transport, owner: Transport) -> None:
 
     half = NBYTES // 2
     halves = Copies(np.array([0, half]), np.array([0, half]), np.array([half, half]))
-    peer = writer.connect(descriptor, "owner", 0)
+    peer = writer.connect(descriptor, OwnName("owner"), 0)
     handle = writer.post(peer, halves, Tag(room, 1))
     until_s = time.monotonic() + WRITE_LIMIT_S
     progress = writer.poll(handle)

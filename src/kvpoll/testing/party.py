@@ -37,6 +37,7 @@ from kvpoll.runtime.transports.interface import (
     TransportError,
     Wake,
 )
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.serving import Serving
 
@@ -133,13 +134,13 @@ class Party:
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> int:
         """Connect to an owner, and return the peer number for ``post``."""
-        self._peers.append(self._started.connect(descriptor, node, epoch))
+        self._peers.append(self._started.connect(descriptor, OwnName(node), epoch))
         return len(self._peers) - 1
 
     def refuses(self, descriptor: bytes, node: str, epoch: int) -> str | None:
         """The message with which ``connect`` rejects this descriptor, or None if it accepts it."""
         try:
-            self._started.connect(descriptor, node, epoch)
+            self._started.connect(descriptor, OwnName(node), epoch)
         except TransportError as error:
             return str(error)
         return None

@@ -5,6 +5,7 @@ concerns no other.
 from __future__ import annotations
 
 import errno
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -87,6 +88,7 @@ class Rank:
     MESSAGES = (messages.Abort, messages.AbortAck)
 
     node, epoch = "D0", 1
+    role = "receiver"
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -177,21 +179,80 @@ def test_a_listener_that_raises_is_counted_and_the_others_hear_the_event(
     assert len(caplog.records) == 1, "one line a kind, and not one an event"
 
 
-def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of_none(
+def meet(host: Any, name: str, own_name: str | None = None, answers: bool = True) -> Any:
+    """Let the host watch a listed prefill rank."""
+    listing = Listing(1, "tcp://127.0.0.1:1", own_name, features=wire.FEATURES)
+    peer = host.rank.peers.meet(name, listing)
+    if answers:
+        host.take(Envelope(peer.own_name, 1, peer.address, 1, "D0", 1), wire.Pong(0))
+    return peer
+
+
+def metadata(room: int, pages: tuple[int, ...]) -> messages.Metadata:
+    own = Incarnation(room, 0, 1)
+    return messages.Metadata(own, Destination("D0", own, 0, pages, row=None, publication=1))
+
+
+def sent_about_rooms(host: Any) -> list[tuple[str, int]]:
+    return [
+        (type(each).__name__, each.incarnation.room)
+        for _, each in host.plane.sent
+        if hasattr(each, "incarnation")
+    ]
+
+
+def test_the_first_metadata_opens_the_pages_and_the_aux_row_whichever_rank_gets_it(
     host: Any,
 ) -> None:
     allowed: dict[Incarnation, Any] = {}
-    host.transport.caps = host.transport.caps._replace(one_sided=False)
+    host._codec._checks_writes = True
     host.transport.accept = allowed.__setitem__
     own, page = Incarnation(1, 0, 1), LAYOUT.page_bytes
-    for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
-        host.rank.peers.meet(node, Listing(1, features=wire.FEATURES))
-        host.take(wire.Envelope(node, 1, node, 1, "D0", 1), wire.Pong(0))
-        destination = Destination("D0", own, 0, (2, 3), row, publication=1)
-        host.send("D0", node, messages.Metadata(own, destination))
+    host.rank.entries[own.pair] = SimpleNamespace(incarnation=own, row=1)
+    meet(host, "P0/tp1")
+    host.send("D0", "P0/tp1", metadata(1, pages=(2, 3)))
     assert allowed[own](
         np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes])
     )
+
+
+def test_only_pages_wait_for_a_first_answer_and_only_while_their_request_lives(host: Any) -> None:
+    meet(host, "P0", answers=False)
+    host.send("D0", "P0", metadata(1, pages=()))
+    host.send("D0", "P0", metadata(2, pages=(2,)))
+    host.send("D0", "P0", metadata(3, pages=(3,)))
+    assert sent_about_rooms(host) == [("Metadata", 1)]
+    own = Incarnation(2, 0, 1)
+    host.send("D0", "P0", messages.Abort(own, 0, "D0", own, cause=None))
+    meet(host, "P0")
+    assert sent_about_rooms(host) == [("Metadata", 1), ("Metadata", 3), ("Abort", 2)]
+
+
+@pytest.fixture
+def left(host: Any) -> list[str]:
+    """The names with which the transport is told to let a peer go."""
+    names: list[str] = []
+    host.transport.let_go = names.append
+    host.writes.can = replace(host.writes.can, disconnect=None)
+    return names
+
+
+def test_a_peer_is_let_go_by_its_own_name_once_it_is_gone_under_all_names(
+    host: Any, left: list[str]
+) -> None:
+    meet(host, "one", own_name="P0")
+    meet(host, "other", own_name="P0")
+    host.rank.peers.forget_engine("one")
+    assert left == []
+    host.rank.peers.forget_engine("other")
+    assert left == ["P0"]
+
+
+def test_a_name_that_has_never_answered_does_not_keep_a_peer(host: Any, left: list[str]) -> None:
+    meet(host, "one", own_name="P0")
+    meet(host, "listed late", own_name="P0", answers=False)
+    host.rank.peers.forget_engine("one")
+    assert left == ["P0"]
 
 
 def test_failure_detection_goes_on_after_a_tick_that_raised(host: Any) -> None:
@@ -273,7 +334,7 @@ def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_
     host.writes.post(
         writer,
         own,
-        Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)),
+        Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), "D", 1)),
         0,
         0,
         (1,),

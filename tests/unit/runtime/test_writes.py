@@ -61,7 +61,7 @@ class Stage:
         )
 
     def send(self, node: str, room: int) -> None:
-        memory = Reach(b"", LAYOUT.to_bytes(), 1)
+        memory = Reach(b"", LAYOUT.to_bytes(), node, 1)
         own = Incarnation(room, 0, 1)
         self.writes.post(
             self.writer, own, Destination(node, own, 0, (1,), None, memory=memory), 0, 0, (1,), True

@@ -9,12 +9,12 @@ from typing import Any, Final
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, rank_cache
-from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.node_name import NodeName, OwnName
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import rank_name
 
-LAUNCHER: Final = "R"
+LAUNCHER: Final = OwnName("R")
 """The launcher's node name: it is the router of the cluster too."""
 
 

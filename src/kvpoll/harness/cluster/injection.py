@@ -22,6 +22,7 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope
 from kvpoll.runtime.transports.capabilities import Capabilities, capabilities_of
 from kvpoll.runtime.transports.interface import PENDING, Copies, Progress, Tag
+from kvpoll.spec.node_name import OwnName
 from kvpoll.spec.trace import EVENTS, Event, Lost, covers, encode, engine_of
 
 if TYPE_CHECKING:
@@ -213,7 +214,7 @@ class HostFaults:
                 continue
             # The link is back. Both ends learn of the loss, as they would from the control plane.
             del self._last_dropped[node]
-            self.host.plane.send(envelope.endpoint, node, envelope.epoch, wire.Missed(1))
+            self.host.plane.send(envelope.endpoint, envelope.node, envelope.epoch, wire.Missed(1))
             self._deliver(envelope, wire.Missed(1))
 
     def take(self, envelope: Envelope, message: Any) -> None:
@@ -313,7 +314,7 @@ class FaultyTransport:
         expire = None if can.expire is None else self.expire
         return Capabilities(disconnect=can.disconnect, heard_s=can.heard_s, expire=expire)
 
-    def connect(self, descriptor: bytes, node: str, epoch: int) -> Any:
+    def connect(self, descriptor: bytes, node: OwnName, epoch: int) -> Any:
         """Connect, and remember the node as the target of the next write."""
         self._target_node = node
         return self.inner.connect(descriptor, node, epoch)

@@ -30,7 +30,7 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.schedulers.router import Router
-from kvpoll.spec.node_name import NodeName
+from kvpoll.spec.node_name import NodeName, OwnName
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import (
@@ -153,7 +153,7 @@ class Member:
         if self.endpoint is None or self.pid is None:
             return False
         message = encode_command(kind, content)
-        return self.launcher.plane.send(self.endpoint, self.node, self.epoch, message)
+        return self.launcher.plane.send(self.endpoint, OwnName(self.node), self.epoch, message)
 
 
 class ServerNode(Member):
