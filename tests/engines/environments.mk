@@ -13,13 +13,13 @@ vllm.installed := 0.32.0
 vllm.newest := 0.36.0
 vllm.others := 0.31.0 0.33.0 0.34.0 0.35.0 $(vllm.newest)
 sglang.installed := 0.5.23
-sglang.newest := 1.0.1
-sglang.others := 0.5.21 $(sglang.newest)
+sglang.newest := 1.0.2
+sglang.others := 0.5.21 1.0.1 $(sglang.newest)
 TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.13.post1 nixl-cu12==1.6.0
 
 # What WITH can name. Each is unpacked into a folder of its own, since it would change what other tests see.
 nixl.packages := nixl-cu12==1.5.1 nixl==1.5.1
-mooncake.packages := $(firstword $(TRANSFER_ENGINES))
+mooncake.packages := mooncake-transfer-engine-non-cuda==0.3.15
 dynamo.packages := ai-dynamo==1.6.1 ai-dynamo-runtime==1.6.1 redis zstandard blake3
 harmony.packages := openai-harmony==0.0.4
 loaders.packages := runai-model-streamer humanize
@@ -102,5 +102,5 @@ $(SGLANG)/%/.unpacked: | $(SGLANG)/.installed
 ROUTERS := $(SGLANG)/.deployments
 $(ROUTERS): $(SGLANG)/.installed $(VLLM)/.installed
 	@$(SGLANG)/bin/python $(PIP) --no-deps sglang-router==0.3.2
-	@$(VLLM)/bin/python $(PIP) --no-deps vllm-router==0.1.17
+	@$(VLLM)/bin/python $(PIP) --no-deps vllm-router==0.2.0
 	@touch $@
