@@ -11,6 +11,8 @@ tells whether a feature is in use is never part of that feature.
 
 Every other name that the adapter touches is a ``Use``, listed under its purpose. A missing one
 refuses the release too, unless its purpose belongs to a feature, or is declared ``harmless``.
+
+Wherever a function is listed, it counts as missing if it no longer has its declared signature.
 """
 
 from __future__ import annotations
@@ -26,10 +28,11 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from kvpoll.engines.uses import Use, forget_sources, release_of
+from kvpoll.engines.signatures import mismatch
+from kvpoll.engines.uses import Release, Use, forget_sources, release_of
 from kvpoll.spec.source import BadInput
 
-Members = Mapping[str, Sequence[str]]
+Members = Sequence[str]
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,7 +50,7 @@ class Feature:
 
     name: str
     remedy: str
-    members: Members
+    members: Members = ()
     if_present: Mapping[str, Members] = field(default_factory=dict)
     purposes: tuple[str, ...] = ()
 
@@ -59,23 +62,26 @@ class Internals:
     * engine: the engine's name in messages.
     * package: its import name, which is also the name of the adapter's folder.
     * tested: the releases that the test suite runs.
-    * members: maps "module:Class.member" to the parameters that it must start with, or to () for
-      any member. One that differs between releases is written as "module:old|module:new".
+    * members: names such as "module:Class.member". One that differs between releases is written as
+      "module:old|module:new".
     * if_present: members that are needed only if the release has the member that is their key.
     * features: the parts that a missing name turns off.
     * uses: all other names, by what the adapter needs them for.
     * harmless: the keys of ``uses`` on which right KV does not depend. A name that is missing there
       gives only a warning.
+    * signatures: by class or module, relative to the package: the ``signatures`` of those of its
+      functions that are listed above. A function that differs between releases has several.
     """
 
     engine: str
     package: str
     tested: tuple[str, ...]
-    members: Members = field(default_factory=dict)
+    members: Members = ()
     if_present: Mapping[str, Members] = field(default_factory=dict)
     features: Sequence[Feature] = ()
     uses: Mapping[str, Sequence[Use]] = field(default_factory=dict)
     harmless: Collection[str] = ()
+    signatures: Mapping[str, Sequence[str]] = field(default_factory=dict)
     _missing: dict[str, list[str]] = field(
         default_factory=dict, init=False, repr=False, compare=False
     )
@@ -94,19 +100,20 @@ class Internals:
             for names in feature.members
             for name in names.split("|")
         }
-        imported = dict.fromkeys((name for name in self.imports() if name not in optional), ())
-        found = [*_problems(imported | dict(self.members), self.if_present), *problems]
-        missing = self._missing_uses(version)
+        imported = [name for name in self.imports() if name not in optional]
+        found = [*self._problems([*imported, *self.members], self.if_present), *problems]
+        missing = self.missing_uses(version)
         self._missing.clear()
         self._missing.update(missing)
         self._lacking.clear()
         off = [feature for feature in self.features if not self.has(feature)]
         _source.cache_clear()
+        forget_sources()
         of_features = {purpose for feature in self.features for purpose in feature.purposes}
-        for purpose, names in missing.items():
+        for purpose, causes in missing.items():
             if purpose in self.harmless:
-                text = "kvpoll has not found %s in %s %s, so this may not work: %s"
-                log.warning(text, ", ".join(names), self.engine, version, purpose)
+                text = "kvpoll has found that in %s %s, %s, so this may not work: %s"
+                log.warning(text, self.engine, version, " and ".join(causes), purpose)
             elif purpose not in of_features:
                 found += self._problems_of(purpose)
         if found:
@@ -124,35 +131,64 @@ class Internals:
             text = "kvpoll has not been tested with %s %s, %s; tested: %s"
             log.warning(text, self.engine, version, outcome, ", ".join(self.tested))
 
-    def expected_uses(self, version: str) -> Iterator[tuple[str, Use]]:
-        """Yield the rows of ``uses`` that a release should have, each with its purpose.
+    def reference(self, version: str) -> Release:
+        """Return the tested release that one of this version is expected to be like.
 
-        An untested release is compared with the last tested one before it. A build from a checkout
-        without tags has a version such as 0.1.dev7, and is compared with the newest.
+        That is the last one up to it. A build from a checkout without tags has a version such as
+        0.1.dev7, and is compared with the newest.
         """
         tested = [release_of(release) for release in self.tested]
-        reference = max(
-            (release for release in tested if release <= release_of(version)), default=tested[-1]
-        )
+        return max((each for each in tested if each <= release_of(version)), default=tested[-1])
+
+    def expected_uses(self, version: str) -> Iterator[tuple[str, Use]]:
+        """Yield the rows of ``uses`` that a release should have, each with its purpose."""
+        reference = self.reference(version)
         for purpose, rows in self.uses.items():
             yield from ((purpose, row) for row in rows if row.applies_to(reference))
 
-    def _missing_uses(self, version: str) -> dict[str, list[str]]:
+    def missing_uses(self, version: str) -> dict[str, list[str]]:
+        """Return by purpose what is wrong with the names in ``uses``. This imports none of them."""
         missing: dict[str, list[str]] = {}
         for purpose, row in self.expected_uses(version):
-            for name in row.missing(self.package):
-                missing.setdefault(purpose, []).append(name)
-        forget_sources()
+            for name, is_there in row.look_up(self.package).items():
+                if problem := self._mismatch(name) if is_there else f"{name} is missing":
+                    missing.setdefault(purpose, []).append(problem)
         return missing
 
+    def signatures_of(self, name: str) -> list[str]:
+        """Return the declared signatures of the function with this full name."""
+        owner, _, function = name.removeprefix(f"{self.package}.").rpartition(".")
+        return [each for each in self.signatures.get(owner, ()) if each.startswith(f"{function}(")]
+
+    def _mismatch(self, name: str) -> str | None:
+        return mismatch(name, self.signatures_of(name))
+
+    def _problems(self, members: Members, if_present: Mapping[str, Members]) -> list[str]:
+        """Return what is wrong with these members, and with those of ``if_present`` that apply."""
+        needed = list(members)
+        for condition, dependents in if_present.items():
+            if not all(map(_absence, condition.split("|"))):
+                needed += dependents
+        return list(filter(None, map(self._problem, dict.fromkeys(needed))))
+
+    def _problem(self, alternatives: str) -> str | None:
+        """Return what is wrong with each of the alternatives, or None if one is as expected."""
+        problems = []
+        for name in alternatives.split("|"):
+            problem = _absence(name) or self._mismatch(name.replace(":", "."))
+            if problem is None:
+                return None
+            problems.append(problem)
+        return " and ".join(problems)
+
     def _problems_of(self, purpose: str) -> list[str]:
-        """Return the names for this purpose that the last ``check`` has not found."""
-        return [f"{name} is missing, for {purpose}" for name in self._missing.get(purpose, ())]
+        """Return what the last ``check`` has found wrong with the names for this purpose."""
+        return [f"{problem}, for {purpose}" for problem in self._missing.get(purpose, ())]
 
     def lacks(self, feature: Feature) -> list[str]:
         """Return what is wrong with a feature's members. The result is cached until ``check``."""
         if feature not in self._lacking:
-            self._lacking[feature] = _problems(feature.members, feature.if_present) + [
+            self._lacking[feature] = self._problems(feature.members, feature.if_present) + [
                 problem for purpose in feature.purposes for problem in self._problems_of(purpose)
             ]
         return self._lacking[feature]
@@ -195,40 +231,19 @@ class Internals:
                     yield from (f"{node.module}:{alias.name}" for alias in node.names)
 
 
-def _problems(members: Members, if_present: Mapping[str, Members]) -> list[str]:
-    """Return what is wrong with these members, and with those of ``if_present`` that apply."""
-    needed = dict(members)
-    for condition, dependents in if_present.items():
-        if _problem(condition, ()) is None:
-            needed.update(dependents)
-    problems = [_problem(name, parameters) for name, parameters in needed.items()]
-    return [problem for problem in problems if problem]
-
-
-def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
-    """Return what is wrong with each of the alternatives, or None if one is as expected."""
-    problems = []
-    for name in alternatives.split("|"):
-        shown = name.replace(":", ".")
-        try:
-            member = _find(name)
-            found = tuple(inspect.signature(member).parameters) if parameters else ()
-        except (AttributeError, TypeError):
-            problems.append(f"{shown} is missing")
-        except ImportError as error:
-            is_own = f"{shown}.".startswith(f"{error.name}.")
-            problems.append(
-                f"{shown} is missing" if is_own else f"{shown} cannot be imported ({error})"
-            )
-        except Exception as error:  # An engine's module runs any code when it is imported.
-            problems.append(f"{shown} cannot be imported ({type(error).__name__}: {error})")
-        else:
-            if found[: len(parameters)] == tuple(parameters):
-                return None
-            problems.append(
-                f"{shown} takes ({', '.join(found)}), not ({', '.join(parameters)}, ...)"
-            )
-    return " and ".join(problems)
+def _absence(name: str) -> str | None:
+    """Return why a member cannot be had, or None if it can."""
+    shown = name.replace(":", ".")
+    try:
+        _find(name)
+    except (AttributeError, TypeError):
+        return f"{shown} is missing"
+    except ImportError as error:
+        is_own = f"{shown}.".startswith(f"{error.name}.")
+        return f"{shown} is missing" if is_own else f"{shown} cannot be imported ({error})"
+    except Exception as error:  # An engine's module runs any code when it is imported.
+        return f"{shown} cannot be imported ({type(error).__name__}: {error})"
+    return None
 
 
 def _find(name: str) -> Any:

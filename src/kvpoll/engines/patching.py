@@ -125,6 +125,8 @@ class Patches:
     def around(self, owner: object, target: str, wrapper: Callable[..., object]) -> None:
         """Have a function or method run as ``wrapper(original, *arguments)``."""
         original = getattr(owner, target.rpartition(".")[2])
+        if not callable(original):  # A wrapper in place of a value would mislead the engine.
+            raise TypeError(f"{target} is no function")
 
         @functools.wraps(original)
         def patched(*args: object, **kwargs: object) -> object:

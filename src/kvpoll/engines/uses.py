@@ -48,15 +48,13 @@ class Use:
             return False
         return release >= release_of(self.since)
 
-    def missing(self, package: str) -> list[str]:
-        """Return the full names of those that the installed engine lacks."""
+    def look_up(self, package: str) -> dict[str, bool]:
+        """Return the full names, each with whether the installed engine has it."""
         module, _, class_name = f"{package}.{self.owner}".partition(":")
         owner = f"{module}.{class_name}" if class_name else module
-        return [
-            f"{owner}.{name}"
-            for name in self.names.split()
-            if not self._exists(module, class_name, name)
-        ]
+        return {
+            f"{owner}.{name}": self._exists(module, class_name, name) for name in self.names.split()
+        }
 
     def _exists(self, module: str, class_name: str, name: str) -> bool:
         members, instance_attributes = _defined_names(module_source(module), class_name)
@@ -87,19 +85,35 @@ def release_of(version: str) -> Release:
 
 
 @cache
-def module_source(module: str) -> str:
-    """Return the source of a module of the engine, or "" if there is none."""
+def module_file(module: str) -> Path | None:
+    """Return the file of a module of the engine, if there is one."""
     package, *parts = module.split(".")
     for folder in import_module(package).__path__:
         stem = Path(folder, *parts)
         for path in (stem / "__init__.py", stem.with_suffix(".py")):
             if path.is_file():
-                return path.read_text(encoding="utf-8", errors="replace")
-    return ""
+                return path
+    return None
+
+
+@cache
+def module_source(module: str) -> str:
+    """Return the source of a module of the engine, or "" if there is none."""
+    path = module_file(module)
+    return path.read_text(encoding="utf-8", errors="replace") if path else ""
+
+
+def class_source(source: str, name: str) -> tuple[str, str] | None:
+    """Return the text of a class's bases and that of its body, or None if a module lacks it."""
+    header = re.search(rf"\nclass {name}\b(\([^)]*\))?", source)
+    if header is None:
+        return None
+    return header[1] or "", _NEXT_DEFINITION.split(source[header.end() :], maxsplit=1)[0] + "\n"
 
 
 def forget_sources() -> None:
     """Free the sources that a check has read."""
+    module_file.cache_clear()
     module_source.cache_clear()
     _defined_names.cache_clear()
     _words.cache_clear()
@@ -118,10 +132,7 @@ def _defined_names(source: str, class_name: str) -> tuple[set[str], set[str]]:
         members = {defined or assigned for defined, assigned in _IN_MODULE.findall(source)}
         imported = _words(" ".join(_IMPORTED.findall(source)))
         return members | imported, set()
-    header = re.search(rf"\nclass {class_name}\b", source)
-    if header is None:
-        return set(), set()
-    body = _NEXT_DEFINITION.split(source[header.end() :], maxsplit=1)[0]
+    _, body = class_source(source, class_name) or ("", "")
     members = {defined or assigned for defined, assigned in _IN_CLASS.findall(body)}
     return members, {*_FIELD.findall(body), *_ASSIGNED_TO_SELF.findall(body)}
 

@@ -29,6 +29,7 @@ from engines.sglang.support.legs import ADMIN_KEY, administer
 from engines.support import claimed_amx, renamed_internals
 from engines.support.asking import answered
 
+from kvpoll.engines import uses
 from kvpoll.engines.sglang import hooks, plugin, releases
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.harness.servers.model import ROUNDING, shortfall
@@ -67,6 +68,10 @@ def test_only_an_untested_release_gets_a_warning(
     assert manager_class().__name__ == "Manager" and own_log(caplog) == []
     series, _, patch = version("sglang").rpartition(".")
     next_release = f"{series}.{int(patch) + 1}"
+    # The next number may be that of a tested release, which has other internals.
+    monkeypatch.setattr(
+        releases, "TESTED", releases.TESTED[: releases.TESTED.index(version("sglang")) + 1]
+    )
     monkeypatch.setattr("sglang.__version__", next_release)
     releases.check_plugin()
     assert own_log(caplog) == [], "a server with another backend"
@@ -74,7 +79,7 @@ def test_only_an_untested_release_gets_a_warning(
     (warning,) = own_log(caplog)
     assert (
         f"has not been tested with SGLang {next_release}" in warning
-        and "0.5.21, 0.5.23, 1.0.1" in warning
+        and f"tested: {', '.join(releases.TESTED)}" in warning
     )
 
 
@@ -84,8 +89,23 @@ def test_each_internal_is_named_when_it_is_renamed() -> None:
         releases.check()
 
     declared = renamed_internals.declared_names(releases._internals()[0], version("sglang"))
-    declared |= releases._qualified(releases.PLUGIN_MEMBERS).keys()
+    declared.update(releases._qualified(releases.PLUGIN_MEMBERS))
     assert renamed_internals.unnoticed(declared, check, releases.logger) == []
+
+
+def test_each_function_is_named_when_its_signature_changes() -> None:
+    def report() -> str:
+        checks = (releases.check_plugin, releases.check)
+        found = [renamed_internals.complaints(check, releases.logger) for check in checks]
+        table, _ = releases._internals()
+        # A refusal comes before the warnings about features.
+        return " ".join([*found, *(each for part in table.features for each in table.lacks(part))])
+
+    table, _ = releases._internals()
+    declared = renamed_internals.declared_names(table, version("sglang"))
+    declared.update(releases._qualified(releases.PLUGIN_MEMBERS))
+    silent = renamed_internals.unnoticed_signatures(table, declared, report)
+    assert (silent, report().strip()) == ([], "")
 
 
 def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(
@@ -93,20 +113,25 @@ def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(
 ) -> None:
     from sglang.srt.disaggregation.base import conn
     from sglang.srt.managers.scheduler import Scheduler
-    from sglang.srt.mem_cache import common
 
     for name in ("backend", "transfers"):
         monkeypatch.delitem(sys.modules, f"kvpoll.engines.sglang.{name}", raising=False)
     monkeypatch.delattr(conn, "BaseKVManager")
     monkeypatch.delattr(Scheduler, "ingest_requests")
-    monkeypatch.setattr(common, "release_kv_cache", lambda tree_cache, req: None)
+    source = uses.module_source
+    swapped = mock.Mock(
+        side_effect=lambda name: source(name).replace(
+            "def release_kv_cache(", "def release_kv_cache(tree, "
+        )
+    )
+    monkeypatch.setattr(uses, "module_source", swapped)
     with pytest.raises(BadInput) as told:
         manager_class()
     for part in (
         "conn.BaseKVManager is missing",
         "Scheduler.ingest_requests is missing",
-        "release_kv_cache takes (tree_cache, req)",
-        "install SGLang 0.5.21, 0.5.23 or 1.0.1",
+        "release_kv_cache takes (tree, req, tree_cache",
+        "install SGLang 0.5.21, 0.5.23, 1.0.1 or 1.0.2",
     ):
         assert part in str(told.value)
 

@@ -271,7 +271,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
         attn_cp_size=2, dcp_size=2, pp_size=1, enable_dsa_cache_layer_split=True
     )
     disagg = SimpleNamespace(
-        enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early"
+        enable_pd_role_switch=True, disaggregation_decode_allocation_policy="just_in_time"
     )
     monkeypatch.setattr(support, "get_disagg", lambda: disagg)
     monkeypatch.setattr(support, "get_parallel", lambda: parallel)
@@ -301,6 +301,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
         "or --disable-hybrid-swa-memory",
         "--enable-dsa-cache-layer-split",
         "--enable-hisparse",
+        "--disaggregation-decode-allocation-policy just_in_time",
         "--enable-pd-role-switch",
     ):
         assert name in str(told.value)
@@ -446,7 +447,11 @@ NOT_ASKED_OF_US = {
 DIFFERING = {
     "0.5.21": {"conclude_state", "is_abort_release_safe"},  # not there yet; deferred release
     "1.0.1": {"send_counts", "set_draft_kv_tensors"},  # asked only of SGLang's own managers
-}
+    "1.0.2": {
+        "send_counts", "set_draft_kv_tensors",
+        "pp_local_result_last_stage_layers", "request_status",  # only with the backend mooncake
+    },
+}  # fmt: skip
 """How NOT_ASKED_OF_US differs in other releases."""
 
 UNUSED_PARAMETERS = {"dest_tp_ranks", "pp_rank"}

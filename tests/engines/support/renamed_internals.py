@@ -1,7 +1,10 @@
-"""Renames the installed engine's internals one at a time, in its objects and in its source."""
+"""Renames the installed engine's internals one at a time, in its objects and in its source, or
+changes their signatures.
+"""
 
 from __future__ import annotations
 
+import ast
 import functools
 import inspect
 import logging
@@ -13,7 +16,7 @@ from enum import EnumMeta
 from typing import Any
 from unittest import mock
 
-from kvpoll.engines import internals, uses
+from kvpoll.engines import internals, signatures, uses
 from kvpoll.engines.internals import Internals
 from kvpoll.spec.source import BadInput
 
@@ -50,6 +53,7 @@ def unnoticed(names: set[str], check: Callable[[], None], log: logging.Logger) -
     Asserts that it reports nothing without a renaming.
     """
     assert len(names) > 250, "the table was not read"
+    names = {name for name in names if not name.endswith("__init__")}  # Every class has one.
     silent = []
     with _parsing_once():
         assert complaints(check, log) == ""
@@ -64,8 +68,58 @@ def unnoticed(names: set[str], check: Callable[[], None], log: logging.Logger) -
     return silent
 
 
+def unnoticed_signatures(
+    table: Internals, names: set[str], report: Callable[[], str]
+) -> list[tuple[str, str]]:
+    """Return the functions with a declared signature, each with a change that goes unreported.
+
+    report: runs the check, and returns its complaints.
+    """
+    full_names = sorted(name.replace(":", ".") for name in names)
+    declared = {name: " ".join(table.signatures_of(name)) for name in full_names}
+    functions = [name for name in full_names if declared[name]]
+    assert len(functions) > 5, "the table was not read"
+    assert [name for name in functions if signatures.definition(name) is None] == []
+    changes = {
+        _make_asynchronous: functions,
+        _add_first_parameter: [name for name in functions if "(*rest)" not in declared[name]],
+        _change_result: [name for name in functions if re.search("-> (?!Coro)", declared[name])],
+    }
+    find = signatures.definition
+    silent = []
+    for change, affected in changes.items():
+        with mock.patch.object(signatures, "definition", _changing(find, change)):
+            reported = report()
+        silent += [(name, change.__name__) for name in affected if f"{name} " not in reported]
+    return silent
+
+
+def _changing(find: Callable[..., Any], change: Callable[[Any], Any]) -> Callable[..., Any]:
+    def find_changed(name: str, *steps: int) -> Any:
+        found = find(name, *steps)
+        return change(found) if found and not steps else found
+
+    return find_changed
+
+
+def _make_asynchronous(function: Any) -> Any:
+    is_plain = isinstance(function, ast.FunctionDef)
+    function.__class__ = ast.AsyncFunctionDef if is_plain else ast.FunctionDef
+    return function
+
+
+def _add_first_parameter(function: Any) -> Any:
+    function.args.posonlyargs.insert(0, ast.arg("new"))
+    return function
+
+
+def _change_result(function: Any) -> Any:
+    function.returns = ast.Name("NewResult")
+    return function
+
+
 def _exists(alternatives: str) -> bool:
-    return internals._problem(alternatives, ()) is None
+    return not all(map(internals._absence, alternatives.split("|")))
 
 
 @contextmanager

@@ -12,7 +12,9 @@ from kvpoll.harness.servers.sglang import SGLangPair
 
 # isort: split
 import sglang
+from engines.support.asking import alone, answered
 from engines.watch.watching import (
+    assert_notices_changes,
     failures,
     kinds,
     loads_the_watcher,
@@ -24,6 +26,7 @@ from engines.watch.watching import (
 from packaging.version import Version
 
 from kvpoll.engines.watch.checks.waits import LISTED_AFTER_S
+from kvpoll.engines.watch.recorder import used_names
 from kvpoll.engines.watch.recorder.sglang_events import CONFIRM_S
 from kvpoll.harness.servers.server import Refused, prompt, running
 
@@ -153,14 +156,14 @@ def test_healthy_traffic_and_leaving_clients_give_no_alarm(name, model, tmp_path
 
 def test_a_rolling_restart_gives_no_alarm(model, tmp_path):
     with stock_pair(model, tmp_path, is_warmed=False) as pair:
-        answered = restart_in_turn(
+        count = restart_in_turn(
             pair,
             lambda tokens: pair.answer(tokens, 2),
             LENGTHS,
             may_start=lambda: "Lost connection with prefill" in pair.decode.log.read_text(),
         )
         report = validated(pair.recordings)
-        assert (report["verdict"], report["paired"], report["missing"]) == ("holds", answered, [])
+        assert (report["verdict"], report["paired"], report["missing"]) == ("holds", count, [])
 
 
 def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
@@ -336,6 +339,21 @@ def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
     assert (group["cause"], group["race"], report["outages"]) == ("pipeline-abort", "pp-abort", [])
     assert "timed out after 15.0s" in (tmp_path / "decode.log").read_text()
     assert group["outcome"] == "failed"
+
+
+@pytest.mark.ci
+def test_a_changed_signature_turns_the_watcher_off():
+    assert_notices_changes(used_names.SGLANG, sglang.__version__, used_names.SGLANG.uses)
+
+
+def test_a_pair_serves_on_while_the_watcher_cannot_read_it(model, tmp_path):
+    variables = {"KVPOLL_WATCH": str(tmp_path / "watch")}
+    pair = SGLangPair(model, tmp_path, "nixl", None, "engines.watch.changed_sglang", variables)
+    with running(pair):
+        for tokens in (prompt(20), prompt(300)):
+            assert answered(pair, tokens, 4) == alone(pair, tokens, 4)
+        for server in (pair.prefill, pair.decode):
+            assert "kvpoll watch loses events until this ends" in server.log.read_text()
 
 
 def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):

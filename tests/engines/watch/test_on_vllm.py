@@ -4,6 +4,7 @@ import asyncio
 import re
 import signal
 import time
+from importlib import import_module
 
 import pytest
 import requests
@@ -13,6 +14,7 @@ from engines.watch.stock_vllm import StockPair
 import vllm
 from engines.support.asking import alone
 from engines.watch.watching import (
+    assert_notices_changes,
     failures,
     kinds,
     loads_the_watcher,
@@ -23,6 +25,7 @@ from engines.watch.watching import (
 from packaging.version import Version
 from tools.confirm.on_vllm import DEPLOYMENTS
 
+from kvpoll.engines.watch.recorder import used_names
 from kvpoll.engines.watch.recorder.vllm_metrics import CHECKED, MISSING, READ_S, WRITE_S, WRONG
 from kvpoll.harness.servers.server import Refused, prompt, running
 from kvpoll.harness.workers.ports import free_port
@@ -214,6 +217,13 @@ def test_a_proxy_that_drops_the_parameters_and_an_unreachable_prefill_are_named(
         report = validated(pair.recordings)
     assert failures(report) == {"handshake-failed": 1, "parameters-dropped": 6}
     assert [outage["cause"] for outage in report["outages"]] == ["parameters-dropped"]
+
+
+@pytest.mark.ci
+def test_a_changed_signature_turns_the_watcher_off():
+    # A server has imported it, which shows what the class inherits.
+    import_module("vllm.distributed.kv_transfer.kv_connector.v1.nixl.pull_scheduler")
+    assert_notices_changes(used_names.VLLM, vllm.__version__, used_names.VLLM.uses)
 
 
 def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):

@@ -8,10 +8,12 @@ import signal
 import time
 from collections import Counter
 
+from engines.support import renamed_internals
 from support import processes
 from support.waiting import until
 
-from kvpoll.engines.watch.recorder.recorder import FLUSH_S
+from kvpoll.engines.watch.recorder import used_names
+from kvpoll.engines.watch.recorder.recorder import FLUSH_S, EngineChanged
 from kvpoll.harness.servers.server import prompt
 
 CLIENTS = 4
@@ -49,6 +51,20 @@ def restart_in_turn(pair, ask, lengths, may_start=lambda: True):
         restart(pair, side, may_start)
         answered += traffic(ask, lengths, count)["answered"]
     return answered
+
+
+def assert_notices_changes(table, version, backends):
+    """The installed engine has all that the watcher relies on, and any change turns it off."""
+    names = used_names.require(table, version, *backends)
+
+    def report():
+        try:
+            used_names.require(table, version, *backends)
+        except EngineChanged as error:
+            return str(error)
+        return ""
+
+    assert renamed_internals.unnoticed_signatures(table, names, report) == []
 
 
 def loads_the_watcher(code, folder):

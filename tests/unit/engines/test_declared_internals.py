@@ -1,4 +1,4 @@
-"""An adapter touches no internal of its engine that its table does not declare.
+"""An adapter's table declares the internals of its engine that it touches, and no others.
 
 The engines' objects have no types here, so this goes by names. A name that the adapter looks up by
 a string, imports or patches must be declared: a renaming of those can be silent. A plain attribute
@@ -7,6 +7,7 @@ must be declared unless kvpoll, Python or torch has one of the same name.
 
 import ast
 import asyncio
+import builtins
 import collections
 import concurrent.futures
 import contextlib
@@ -93,12 +94,19 @@ the engine.
 """
 
 
+def table_of(engine, monkeypatch):
+    monkeypatch.setattr(sglang_releases, "_has_stage_store", lambda: True)
+    if engine == "vllm":
+        return vllm_releases.INTERNALS
+    # Which of these an installed release has decides whether the table lists it.
+    with monkeypatch.context() as newest:
+        newest.setattr(sglang_releases, "_newer_or", lambda newer, older: f"{newer}|{older}")
+        return sglang_releases._internals.__wrapped__()[0]
+
+
 def declared_names(engine, monkeypatch):
     """Return every word of the names in an adapter's table."""
-    monkeypatch.setattr(sglang_releases, "_has_stage_store", lambda: True)
-    table = (
-        vllm_releases.INTERNALS if engine == "vllm" else sglang_releases._internals.__wrapped__()[0]
-    )
+    table = table_of(engine, monkeypatch)
     names = list(table.imports())
     if engine == "sglang":
         names += sglang_releases.PLUGIN_MEMBERS
@@ -212,15 +220,126 @@ def test_every_internal_that_an_adapter_touches_is_declared(engine, patches, mon
 
 @pytest.mark.parametrize("engine", ["vllm", "sglang"])
 def test_no_server_starts_without_the_names_that_guard_the_weights(engine, monkeypatch):
-    monkeypatch.setattr(sglang_releases, "_has_stage_store", lambda: True)
-    table = (
-        vllm_releases.INTERNALS if engine == "vllm" else sglang_releases._internals.__wrapped__()[0]
-    )
+    table = table_of(engine, monkeypatch)
     optional = {*table.harmless, *(each for part in table.features for each in part.purposes)}
     assert optional < table.uses.keys()
     assert {"comparing the weights", "following updates of the weights"} <= (
         table.uses.keys() - optional
     )
+
+
+def full_names(table, part, purposes):
+    """Return the names that a table or one of its features lists, as "module.Class.member"."""
+    members = [*part.members, *(name for names in part.if_present.values() for name in names)]
+    names = {name.replace(":", ".") for each in members for name in each.split("|")}
+    for row in (row for purpose in purposes for row in table.uses[purpose]):
+        owner = f"{table.package}.{row.owner.replace(':', '.')}"
+        names.update(f"{owner}.{name}" for name in row.names.split())
+    return names
+
+
+def running_code(engine):
+    """Return the statements of an adapter, and of what both share, without tables and types."""
+    folders = (ADAPTERS, ADAPTERS / "weights", ADAPTERS / engine)
+    statements = []
+    for path in (path for folder in folders for path in folder.glob("*.py")):
+        for node in ast.parse(path.read_bytes()).body:
+            defined = getattr(node, "name", None) or ast.unparse(getattr(node, "target", node))
+            is_table = path.stem in ("used_names", "signatures") or (
+                path.stem == "releases" and re.search(r"_features$|^[A-Z_]+$", defined)
+            )
+            is_for_types = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"
+            if defined in ("SHARDING", "DRAFT_METHODS") or not (is_table or is_for_types):
+                statements.append(node)
+    return statements
+
+
+def used_names(statements):
+    """Return the names that some code uses, and those whose presence it only tests."""
+    nodes = [node for statement in statements for node in ast.walk(statement)]
+    tested = [node.args[1] for node in nodes if is_lookup(node) and node.func.id == "hasattr"]
+    used = set()
+    for node in nodes:
+        match node:
+            case ast.Attribute(attr=name) | ast.keyword(arg=name) | ast.alias(name=name):
+                used.add(name)
+            case ast.FunctionDef(name=name):  # It may override one of the engine's.
+                used.add(name)
+            case ast.Constant(str(text)) if " " not in text and node not in tested:
+                used.update(re.findall(r"\w+", text))
+    return used, {getattr(node, "value", None) for node in tested}
+
+
+@pytest.mark.parametrize("engine", ["vllm", "sglang"])
+def test_no_server_is_refused_for_a_name_that_the_adapter_does_not_use(engine, monkeypatch):
+    """A name that is only a sign of a layout may refuse just the servers with that layout."""
+    table = table_of(engine, monkeypatch)
+    used, tested = used_names(running_code(engine))
+    optional = {*table.harmless, *(each for part in table.features for each in part.purposes)}
+    for_all = full_names(table, table, table.uses.keys() - optional)
+    for_some = set()
+    for feature in table.features:
+        if feature.remedy:
+            for_some |= full_names(table, feature, feature.purposes)
+    unused = [name for name in for_all if name.rpartition(".")[2] not in used]
+    unused += [name for name in for_some if name.rpartition(".")[2] not in used | tested]
+    assert unused == []
+
+
+def test_a_name_that_is_only_tested_or_described_is_not_used():
+    source = """
+def waits(queue):
+    'It has _described.'
+    return hasattr(queue, "_marker") and queue.read(by_name=getattr(queue, "looked_up"))
+"""
+    used, tested = used_names(ast.parse(source).body)
+    assert (used, tested) == ({"waits", "read", "by_name", "looked_up"}, {"_marker"})
+
+
+WITHOUT_SIGNATURE = {
+    # Attributes and classes, and a function that SGLang assigns.
+    "sampling_params", "skip_reading_prefix_cache", "prefix_cache_hit_limit", "has_failed_kv_load",
+    "router", "EngineCoreOutput", "LogitsProcessors", "RequestError", "TransferBackend", "AbortReq",
+    "KVTransferError", "KVTransferMetric", "PPConsensusStore", "add_disagg_transfer_backend_choices",
+    # Each model has its own.
+    "load_weights",
+    # The adapters have functions of the same names.
+    "method", "remaining_window_tokens", "is_idle", "selector",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("engine", "patches"), [("vllm", vllm_patches), ("sglang", sglang_hooks)])
+def test_each_function_that_is_patched_or_given_arguments_has_a_signature(
+    engine, patches, monkeypatch
+):
+    table = table_of(engine, monkeypatch)
+    listed = full_names(table, table, table.uses) | {
+        name.replace(":", ".") for name in table.imports()
+    }
+    features = list(table.features)
+    if engine == "sglang":
+        features += [sglang_releases.RUST_SAMPLES, sglang_releases.RUST_ABORTS]
+        listed.update(f"sglang.srt.{name}" for name in sglang_releases.PLUGIN_MEMBERS)
+    for feature in features:
+        listed |= full_names(table, feature, ())
+    headers = {header for each in table.signatures.values() for header in each}
+    checked = {header for name in listed for header in table.signatures_of(name)}
+    assert headers == checked, "a signature counts only for a name that is listed"
+
+    relied_on = {
+        target.rpartition(".")[2]
+        for row in patches.PATCHES.rows
+        for target in row.targets
+        if row.when != watch.VARIABLE
+    }
+    for node in (node for statement in running_code(engine) for node in ast.walk(statement)):
+        if isinstance(node, ast.Call) and (node.args or node.keywords):
+            name = getattr(node.func, "attr", None) or getattr(node.func, "id", "")
+            if name not in own_attributes() and name not in dir(builtins):
+                relied_on.add(name)
+    relied_on &= {name.rpartition(".")[2] for name in listed}
+    lacking = relied_on - {header.partition("(")[0] for header in headers}
+    assert lacking - WITHOUT_SIGNATURE == set(), f"add them to {engine}/signatures.py"
 
 
 def test_each_way_to_touch_an_internal_is_seen():

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from kvpoll.engines.internals import Feature, Internals
-from kvpoll.engines.uses import Mention, Use
+from kvpoll.engines.uses import Mention, Use, forget_sources
 from kvpoll.spec.source import BadInput
 
 CORE = """
@@ -32,12 +32,16 @@ def engine(tmp_path, monkeypatch):
         (tmp_path / "toy" / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     yield
+    forget_sources()
     for name in [name for name in sys.modules if name.partition(".")[0] == "toy"]:
         del sys.modules[name]
 
 
-def check(version, members):
-    Internals("Toy", "toy", ("0.3", "1.0.1"), members).check(version, logging.getLogger("toy"))
+def check(version, members, step):
+    internals = Internals(
+        "Toy", "toy", ("0.3", "1.0.1"), members, signatures={"core.Request": [step]}
+    )
+    internals.check(version, logging.getLogger("toy"))
 
 
 @pytest.mark.parametrize(
@@ -53,14 +57,14 @@ def test_a_release_with_every_internal_is_accepted_and_named_if_untested(
         "toy.core:Request.assigned",
         "toy.old:Gone|toy.core:Request",
     ]
-    check(version, dict.fromkeys(members, ()) | {"toy.core:Request.step": ("self", "count")})
+    check(version, [*members, "toy.core:Request.step"], "step(self, count)")
     assert (f"has not been tested with Toy {version}" in caplog.text) != is_tested
 
 
 def test_everything_that_is_missing_is_named_in_one_error():
-    members = dict.fromkeys(["toy.old:Gone", "toy.core:Request.assign", "toy.broken:Thing"], ())
+    members = ["toy.old:Gone", "toy.core:Request.assign", "toy.broken:Thing"]
     with pytest.raises(BadInput) as error:
-        check("2.0", members | {"toy.core:Request.step": ("self", "request")})
+        check("2.0", [*members, "toy.core:Request.step"], "step(self, request, *rest)")
     assert str(error.value).split("; ") == [
         "kvpoll cannot run in Toy 2.0: toy.old.Gone is missing",
         "toy.core.Request.assign is missing",
@@ -76,8 +80,8 @@ def test_the_imports_of_an_adapter_are_read_from_its_source():
 
 def test_members_of_a_newer_release_are_needed_only_where_it_is_installed():
     needs = {
-        "toy.core:Request.step": {"toy.core:Request.steps": ()},
-        "toy.core:Newer": {"toy.core:Newer.field": ()},
+        "toy.core:Request.step": ["toy.core:Request.steps"],
+        "toy.core:Newer": ["toy.core:Newer.field"],
     }
     with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Request\.steps is missing; install"):
         Internals("Toy", "toy", ("0.3", "1.0"), if_present=needs).check(
@@ -85,9 +89,9 @@ def test_members_of_a_newer_release_are_needed_only_where_it_is_installed():
         )
 
 
-STEPS = Feature("steps", "drop --steps", {"toy.core:Request.step": ("self", "count")})
-IMAGES = Feature("images", "drop --images", {"toy.core:Request.images": ()})
-DRAFTS = Feature("drafts", "drop --draft", {}, {"toy.core:Request": {"toy.bad:Draft": ()}})
+STEPS = Feature("steps", "drop --steps", ["toy.core:Request.step"])
+IMAGES = Feature("images", "drop --images", ["toy.core:Request.images"])
+DRAFTS = Feature("drafts", "drop --draft", [], {"toy.core:Request": ["toy.bad:Draft"]})
 
 
 def test_a_missing_internal_turns_off_only_the_feature_that_needs_it(caplog):
@@ -141,7 +145,7 @@ def test_a_used_name_gives_a_warning_only_in_a_release_that_should_have_it(
     Internals("Toy", "toy", ("0.3", "1.0"), uses={"stepping": rows}, harmless=["stepping"]).check(
         version, logging.getLogger("toy")
     )
-    expected = f"kvpoll has not found toy.core.Request.{missing} in Toy {version}, so this may not work: stepping"
+    expected = f"kvpoll has found that in Toy {version}, toy.core.Request.{missing} is missing, so this may not work: stepping"
     assert caplog.messages[0] == expected and "found every internal" not in caplog.text
     assert "toy.core" not in sys.modules
 
@@ -153,7 +157,7 @@ def test_a_missing_name_refuses_the_release_unless_it_is_declared_harmless():
 
 
 def test_a_missing_name_of_a_feature_refuses_only_a_server_that_uses_it(caplog):
-    lora = Feature("adapters", "drop --lora", {}, purposes=("comparing adapters",))
+    lora = Feature("adapters", "drop --lora", purposes=("comparing adapters",))
     uses = {"comparing adapters": [Use("core:Request", "gone")]}
     internals = Internals("Toy", "toy", ("0.3", "1.0"), features=[lora], uses=uses)
     internals.check("2.0", logging.getLogger("toy"))

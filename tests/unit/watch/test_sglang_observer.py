@@ -113,7 +113,10 @@ def test_an_abort_while_the_lookups_fail_is_recorded_with_their_error(has_recove
     assert recorded(rank, trace.Stepped)[-1].cause == (ABORT if has_recovered else failure)
 
 
-@pytest.mark.parametrize(("result", "is_ok"), [(0, True), ((True, False), True), (-1, False)])
+@pytest.mark.parametrize(
+    ("result", "is_ok"),
+    [(0, True), ((True, False), True), (None, True), (-1, False), (RuntimeError, False)],
+)
 def test_a_write_goes_to_the_ranks_that_are_no_dummies_and_ends_as_the_library_says(result, is_ok):
     manager, rank = watched("prefill")
     rank.sender_created(None, None, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
@@ -125,6 +128,9 @@ def test_a_write_goes_to_the_ranks_that_are_no_dummies_and_ends_as_the_library_s
     rank.took_chunk(Record(room=ROOM))
     rank.writes(manager, [])
     rank.writes(manager, ["block"])
-    rank.wrote(result)
+    if result is RuntimeError:
+        rank.write_has_raised()
+    else:
+        rank.wrote(result)
     assert [event.target for event in recorded(rank, trace.WritePosted)] == ["decode:1"]
     assert [event.ok for event in recorded(rank, trace.WriteSettled)] == [is_ok]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from enum import Enum
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
@@ -100,16 +99,16 @@ class Admission:
 
     def note_refusal(
         self,
-        add: Callable[..., Enum],
+        add: Callable[..., object],
         adder: PrefillAdder,
         req: Req,
         *args: object,
         **kwargs: object,
-    ) -> Enum:
+    ) -> object:
         """Wrap ``add_one_req``, to learn that prefill lacks the memory for a batch of one."""
         result = add(adder, req, *args, **kwargs)
         with logged("watching prefill's admission"):
-            is_refused = result.name == "NO_TOKEN" and not adder.can_run_list
+            is_refused = releases.admission_verdict(result) == "NO_TOKEN" and not adder.can_run_list
             self._refused_rid = req.rid if is_refused else None
             if is_refused and _is_refusal_final(adder):
                 _give_up(self._oldest_stuck(), "prefill's empty pools")

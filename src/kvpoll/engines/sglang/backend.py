@@ -144,7 +144,8 @@ class Manager(BaseKVManager):
                 logger.warning("%s", warning)
 
         model = ModelConfig.from_server_args(server_args)
-        support.check_features(args, server_args, model, given)
+        is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
+        support.check_features(args, server_args, model, given, is_mla)
         self.weights = caches.weights_of(args, server_args, model, given)
         self.updates = Updates(self.weights, before=self._before_update, after=self._after_update)
         self.updates.set_version(getattr(get_serving(), "weight_version", None))
@@ -153,7 +154,6 @@ class Manager(BaseKVManager):
         self._earlier_dp_ranks: dict[str, int] = {}
         self._has_undescribed_adapters = bool(server_args.enable_lora or server_args.lora_paths)
 
-        is_mla = bool(is_mla_backend or args.is_hybrid_mla_backend)
         pool, self.pages = caches.adopt(args, server_args, model, given, is_mla)
         # All CP ranks hold the same cache, so only the first one sends.
         self.is_dummy_cp_rank = parallel.attn_cp_rank > 0
@@ -274,7 +274,8 @@ class Manager(BaseKVManager):
             by_target[hooks.FILL_ROW] = self._fill_row
         if self.stages is not None:
             by_target[hooks.RETIRE_TRANSFERS] = releases.relay_failures
-            by_target[hooks.SPLIT_INPUT] = self.stages.split_input
+            if releases.broadcasts_aborts():
+                by_target[hooks.SPLIT_INPUT] = self.stages.split_input
         if self._has_prefix_cache:
             by_target |= releases.match_prefix_hook(self._prefix_limit)
         return by_target
@@ -578,7 +579,7 @@ def _retraction_hooks(args: KVArgs, server_args: ServerArgs, side: str) -> dict[
     if releases.stops_receiving():
         by_target[hooks.PROCESS_QUEUES] = retraction.keep_receiving
     has_overlap = not getattr(server_args, "disable_overlap_schedule", False)
-    if has_overlap and has_state(args, "mamba"):
+    if has_overlap and has_state(args, "mamba") and releases.retracts_too_early():
         releases.require(["mamba overlap"])
         by_target |= retraction.DeferredRetraction().hooks
     return by_target

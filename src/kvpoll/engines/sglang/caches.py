@@ -103,7 +103,7 @@ def adopt(
     args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any], is_mla: bool
 ) -> tuple[KVPool, Pages]:
     """Return this rank's buffers as a pool, and the mapping of its page lists. Raises BadInput."""
-    traits = _identity(given, model)
+    traits = _identity(given, model) + _stated_traits(args)
     planes: Planes = {}
     if args.mla_compression_ratios:
         # DeepSeek-V4 has buffers of several sizes, and none per layer.
@@ -163,6 +163,16 @@ def _identity(given: dict[str, Any], model: ModelConfig) -> identity.Traits:
     config = model.hf_text_config.to_dict()
     outer = model.hf_config.to_dict()
     return identity.identify(given, config, model.context_len, outer)
+
+
+def _stated_traits(args: KVArgs) -> identity.Traits:
+    """Return what SGLang asks a backend to compare, from 1.0.2 on."""
+    # Prefill samples the first token, and decode continues its watermark.
+    watermark = getattr(args, "watermark_policy", None) or "none"
+    traits = [("watermark (a digest of --enable-watermark and its options)", watermark)]
+    if encoding := getattr(args, "dsa_kv_format", None):
+        traits.append(("encoding of the DSA cache (set by the attention backend)", encoding))
+    return tuple(traits)
 
 
 def _attention_pool(pool: KVCache) -> KVCache:

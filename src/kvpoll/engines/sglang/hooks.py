@@ -11,7 +11,6 @@ model's setup on every device and precedes the first step.
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Final
@@ -100,12 +99,17 @@ TAKE_CHUNK: Final = "disaggregation.common.utils.FastQueue.get"
 THREAD_ERRORS: Final = "threading.excepthook"
 WAIT_FOR_WRITE: Final = {
     "mooncake": (
-        (f"{_MOONCAKE}._transfer_copies", f"{_MOONCAKE}._transfer_data"),
-        (f"{_MOONCAKE}._await_transfer_futures",),
+        f"{_MOONCAKE}._await_transfer_futures",
+        f"{_MOONCAKE}._send_raw_blocks",
+        f"{_MOONCAKE}._transfer_copies",
+        f"{_MOONCAKE}._transfer_data",
     ),
-    "nixl": (("disaggregation.nixl.conn.NixlKVManager._await_handles",),),
+    "nixl": (
+        "disaggregation.nixl.conn.NixlKVManager._await_handles",
+        "disaggregation.nixl.transport.NixlTransport._transfer_sync",
+    ),
 }
-"""By built-in backend: the methods that wait for a write, each under the names that it has had."""
+"""By built-in backend: the methods that wait for a write, in any supported release."""
 
 PATCHES: Final = Patches(
     Patch(
@@ -280,16 +284,16 @@ PATCHES: Final = Patches(
     ),
     Patch(
         (RETIRE_TRANSFERS, SPLIT_INPUT),
-        when="pipelines",
+        when="pipelines; the last only before 1.0",
         why="All stages must learn of a failed transfer, and end it in the same step.",
         upstream="A backend's own data in the messages between stages",
         process=Process.SCHEDULER,
     ),
     Patch(
         (PLAN_DECODE, UPDATE_BATCH, RETRACT, RETRACT_0_5),
-        when="decode with Mamba state and overlap scheduling",
+        when="decode before 1.0.2 with Mamba state and overlap scheduling",
         why="A retraction saves a state that is one token ahead.",
-        upstream="Retraction after the pass in flight has ended",
+        upstream="Fixed in 1.0.2",
         process=Process.SCHEDULER,
     ),
     Patch(
@@ -343,7 +347,7 @@ PATCHES: Final = Patches(
         process=Process.SCHEDULER,
     ),
     Patch(
-        (TAKE_CHUNK, *itertools.chain(*WAIT_FOR_WRITE["mooncake"], *WAIT_FOR_WRITE["nixl"])),
+        (TAKE_CHUNK, *WAIT_FOR_WRITE["mooncake"], *WAIT_FOR_WRITE["nixl"]),
         when="KVPOLL_WATCH",
         why="Records when each write runs. Only the queue of chunks knows its room.",
         upstream="An observer of writes",

@@ -1,8 +1,9 @@
 """Checks the installed SGLang at start-up, and hides the differences between its releases.
 
 This module imports SGLang only inside functions, because its checks run before an import of the
-adapter can fail. Differences are found by looking for the feature, not by the version number, so
-they also hold for untested releases.
+adapter can fail. Where the adapter uses what differs, it looks for the feature, which also holds
+for untested releases. Whether SGLang has fixed a fault itself goes by the version: no name is a
+lasting sign of that, and the adapter must not need one that it does not use.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import inspect
 import logging
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from enum import Enum
 from functools import cache
 from importlib import import_module
@@ -22,7 +24,9 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature, Internals, Members
 from kvpoll.engines.sglang import hooks
 from kvpoll.engines.sglang.hooks import MATCH_PREFIX, MATCH_PREFIX_0_5_21, RETRACT, RETRACT_0_5
+from kvpoll.engines.sglang.signatures import SIGNATURES
 from kvpoll.engines.sglang.used_names import HARMLESS, USES
+from kvpoll.engines.uses import release_of
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -30,6 +34,10 @@ if TYPE_CHECKING:
     from sglang.srt.environ import EnvField
     from sglang.srt.managers.schedule_batch import Req
     from sglang.srt.managers.scheduler import Scheduler
+    from sglang.srt.managers.scheduler_components.prefill_admission import (
+        AddReqResult,
+        PrefillOutcome,
+    )
     from sglang.srt.mem_cache.base_prefix_cache import BasePrefixCache
     from sglang.srt.mem_cache.kv.storage import KVStorage
     from sglang.srt.mem_cache.memory_pool import KVCache, MambaPool
@@ -41,7 +49,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-TESTED: Final = ("0.5.21", "0.5.23", "1.0.1")
+TESTED: Final = ("0.5.21", "0.5.23", "1.0.1", "1.0.2")
 
 PREALLOCATION: Final = "disaggregation.decode.DecodePreallocQueue"
 STAGE_STORE: Final = "sglang.srt.disaggregation.pp_consensus_store"
@@ -59,20 +67,18 @@ SENDING_MODULES: Final = (
     "sglang.srt.managers.scheduler_pp_mixin",
 )
 
-PLUGIN_MEMBERS: Final = {
-    "arg_groups.choices.add_disagg_transfer_backend_choices": (),
-    "disaggregation.utils.TransferBackend": (),
-    "disaggregation.utils.get_kv_class": ("transfer_backend", "class_type"),
-    hooks.SETUP_STATE: ("kv_args",),
-    "plugins.hook_registry.HookRegistry.register": ("target", "hook", "hook_type"),
-    "plugins.hook_registry.HookType.AROUND": (),
-    "plugins.hook_registry.HookType.REPLACE": (),
-    "runtime_context.get_disagg": (),
-    hooks.PUBLISH: (),
-}
-"""What the plugin uses in every SGLang process, whatever its backend, with the parameters that each
-must start with.
-"""
+PLUGIN_MEMBERS: Final = (
+    "arg_groups.choices.add_disagg_transfer_backend_choices",
+    hooks.BACKENDS,
+    hooks.KV_CLASS,
+    hooks.SETUP_STATE,
+    "plugins.hook_registry.HookRegistry.register",
+    "plugins.hook_registry.HookType.AROUND",
+    "plugins.hook_registry.HookType.REPLACE",
+    "runtime_context.get_disagg",
+    hooks.PUBLISH,
+)
+"""What the plugin uses in every SGLang process, whatever its backend."""
 
 ATTRIBUTES: Final = {
     "disaggregation.base.conn.BaseKVReceiver": (
@@ -99,37 +105,36 @@ ATTRIBUTES: Final = {
 }
 """The attributes of SGLang's classes that the adapter reads, sets or overrides."""
 
-MEMBERS: Final = {
-    hooks.CREATE_SENDER: ("self", "req"),
-    hooks.CREATE_RECEIVER: ("self", "req"),
-    hooks.RELEASE_KV: ("req", "tree_cache"),
-    hooks.INGEST_REQUESTS: ("self",),
-    hooks.IS_FULLY_IDLE: ("self", "for_health_check"),
-    hooks.PREPARE_ABORT: ("req", "error_message", "status_code"),
-    "configs.model_config.ModelConfig.from_server_args": ("server_args",),
-    "configs.model_config.ModelConfig.get_total_num_kv_heads": ("self",),
-    "managers.schedule_batch.Req.detach_kv": ("self",),
-    "managers.schedule_batch.ReqKvInfo.holds_kv|managers.req.ReqKvInfo.holds_kv": (),
+MEMBERS: Final = (
+    hooks.CREATE_SENDER,
+    hooks.CREATE_RECEIVER,
+    hooks.RELEASE_KV,
+    hooks.INGEST_REQUESTS,
+    hooks.IS_FULLY_IDLE,
+    hooks.PREPARE_ABORT,
+    "configs.model_config.ModelConfig.from_server_args",
+    "configs.model_config.ModelConfig.get_total_num_kv_heads",
+    "disaggregation.common.conn.KVTransferError.__init__",
+    "managers.schedule_batch.Req.detach_kv",
+    "managers.schedule_batch.ReqKvInfo.holds_kv|managers.req.ReqKvInfo.holds_kv",
     "managers.scheduler.Scheduler._engine_paused"
-    "|managers.scheduler_components.pause_state.PauseState.paused": (),
-    "mem_cache.base_prefix_cache.BasePrefixCache.claim_kv_row": ("self", "req"),
-    f"{PREALLOCATION}._send_waits_for_forward|managers.scheduler.Scheduler.enable_overlap": (),
-    "plugins.hook_registry.HookRegistry.apply_hooks": (),
-    **{f"{kind}.{name}": () for kind, names in ATTRIBUTES.items() for name in names.split()},
-}
+    "|managers.scheduler_components.pause_state.PauseState.paused",
+    "mem_cache.base_prefix_cache.BasePrefixCache.claim_kv_row",
+    "plugins.hook_registry.HookRegistry.apply_hooks",
+    *(f"{kind}.{name}" for kind, names in ATTRIBUTES.items() for name in names.split()),
+)
 """What the backend hooks or uses at run time in every server. Alternatives are separated by "|"."""
 
 
 # -- what only some servers need
 
 
-def _qualified(members: Members) -> dict[str, Sequence[str]]:
+def _qualified(members: Members) -> list[str]:
     """Prefix names with ``sglang.srt:`` for ``Internals``. A name with a colon is complete."""
-    qualified = {}
-    for alternatives, parameters in members.items():
-        names = [name if ":" in name else f"sglang.srt:{name}" for name in alternatives.split("|")]
-        qualified["|".join(names)] = parameters
-    return qualified
+    return [
+        "|".join(name if ":" in name else f"sglang.srt:{name}" for name in alternatives.split("|"))
+        for alternatives in members
+    ]
 
 
 def _feature(
@@ -138,14 +143,12 @@ def _feature(
     """Describe a feature by the internals that it needs.
 
     remedy: what an operator can do if the release lacks one of them.
-    members: functions, each with the parameters that it must start with.
     purposes: the keys of ``USES`` that only this feature needs.
     attributes: for a key of ``OWNERS``, the attributes of that class, separated by spaces.
     """
-    needed = dict(members)
+    needed = list(members)
     for owner, names in attributes.items():
-        for attribute in names.split():
-            needed[f"{OWNERS[owner]}.{attribute}"] = ()
+        needed += [f"{OWNERS[owner]}.{attribute}" for attribute in names.split()]
     return Feature(name, remedy, _qualified(needed), purposes=purposes)
 
 
@@ -159,126 +162,128 @@ OWNERS: Final = {
 SAMPLES: Final = _feature(
     "a room for each sample of n > 1",
     "",
-    {hooks.NORMALIZE: ("self",)},
+    [hooks.NORMALIZE],
     generate="parallel_sample_num batch_size sampling_params bootstrap_host bootstrap_room",
 )
-STAGING: Final = _feature(
-    "ignoring SGLANG_DISAGG_STAGING_BUFFER", "", {hooks.CHECK_ARGUMENTS: ("server_args",)}
-)
-WATCHING: Final = _feature("comparing the weights", "", {hooks.CREATE_MODEL: ("model_config",)})
-HEALTH: Final = _feature(
-    "reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)}
-)
+STAGING: Final = _feature("ignoring SGLANG_DISAGG_STAGING_BUFFER", "", [hooks.CHECK_ARGUMENTS])
+WATCHING: Final = _feature("comparing the weights", "", [hooks.CREATE_MODEL])
+HEALTH: Final = _feature("reporting through /health and ready_port", "", [hooks.LAUNCH_SCHEDULERS])
 # The startup check leaves these two out, because a server with the Python frontend needs neither.
-RUST_SAMPLES: Final = _feature("n > 1 behind the Rust frontend", "", {hooks.DRAIN: ("self",)})
+RUST_SAMPLES: Final = _feature("n > 1 behind the Rust frontend", "", [hooks.DRAIN])
 RUST_ABORTS: Final = _feature(
-    "relaying rejections behind the Rust frontend", "", {hooks.PUSH_ABORT: ("self", "abort", "req")}
+    "relaying rejections behind the Rust frontend", "", [hooks.PUSH_ABORT]
 )
 MEMORY_SAVER: Final = _feature(
     "the memory saver",
     "drop --enable-memory-saver",
-    {
-        hooks.RELEASE_MEMORY: ("self",),
-        f"{hooks.UPDATER}.offload_tags": (),
-        f"{PREALLOCATION}.release_memory_occupation": ("self",),
-        "disaggregation.prefill.PrefillBootstrapQueue.release_memory_occupation": ("self",),
-    },
+    [hooks.RELEASE_MEMORY, f"{hooks.UPDATER}.offload_tags"],
     "following the memory saver",
 )
 
 
 def _features() -> dict[str, Feature]:
     """Return the backend's features, by the names that ``has`` and ``require`` take."""
-    prefix = {f"{MATCH_PREFIX_0_5_21}|{MATCH_PREFIX}": ("tree_cache", "req", "token_ids")}
-    if match_prefix_target() == MATCH_PREFIX:
-        prefix = {MATCH_PREFIX: ("req", "tree_cache", "token_ids")}
-    pipeline = {
-        hooks.RETIRE_TRANSFERS: ("self", "release_rids"),
-        hooks.SPLIT_INPUT: ("self", "recv_reqs"),
-        "distributed.get_pp_indices": (),
-        "sglang.srt.managers.io_struct:AbortReq": (),
-    }
+    pipeline = [
+        hooks.RETIRE_TRANSFERS,
+        "distributed.get_pp_indices",
+        "sglang.srt.managers.io_struct:AbortReq",
+    ]
     if _has_stage_store():
-        pipeline["disaggregation.pp_consensus_store.PPConsensusStore"] = (
-            "pp_size",
-            "pp_rank",
-            "pp_group",
-        )
-        pipeline["disaggregation.pp_consensus_store.PPConsensusStore.collect"] = ()
-    updates = {
-        **dict.fromkeys(
-            (hooks.BEGIN_UPDATE, hooks.END_UPDATE, hooks.CHECK_WEIGHTS), ("self", "recv_req")
-        ),
-        f"{hooks.UPDATER}.update_weights_from_disk": ("self", "recv_req"),
-        f"{hooks.UPDATER}._select_runners": ("self", "selector"),
-        hooks.RECORD_VERSION: ("self", "new_version"),
-    }
-    lora = {
-        hooks.LOAD_LORA: ("self",),
-        hooks.LOAD_LORA_TENSORS: ("self", "lora_ref", "tensors", "config_dict"),
-        "lora.lora_manager.LoRAManager.lora_refs": (),
-    }
-    retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
-    mamba_overlap = {
-        hooks.PLAN_DECODE: ("self", "running_batch"),
-        hooks.UPDATE_BATCH: ("self", "batch"),
-        f"{RETRACT_0_5}|{RETRACT}": (),
-    }
-    mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
+        store = "disaggregation.pp_consensus_store.PPConsensusStore"
+        pipeline += [f"{store}.__init__", f"{store}.collect"]
+    updates = [
+        hooks.BEGIN_UPDATE,
+        hooks.END_UPDATE,
+        hooks.CHECK_WEIGHTS,
+        hooks.RECORD_VERSION,
+        f"{hooks.UPDATER}._select_runners",
+    ]
+    lora = [hooks.LOAD_LORA, hooks.LOAD_LORA_TENSORS, "lora.lora_manager.LoRAManager.lora_refs"]
+    retraction = ["managers.schedule_batch.Req.build_rebootstrap_payload"]
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
     variables = " ".join(f"SGLANG_DISAGGREGATION_{limit}" for limit in limits)
     return {
         **_rejection_features(),
+        **_model_features(),
         "memory saver": MEMORY_SAVER,
         "pipeline": _feature(
-            "pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"
+            "pipeline stages",
+            "use --pp-size 1",
+            pipeline,
+            "connecting the pipeline stages",
+            abort="rid abort_message",
         ),
         "dp": _feature(
             "DP ranks",
             "use --dp-size 1",
-            {},
+            [],
             envs="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK",
         ),
         "prefix cache": _feature(
-            "decode's prefix cache", "drop --disaggregation-decode-enable-radix-cache", prefix
+            "decode's prefix cache",
+            "drop --disaggregation-decode-enable-radix-cache",
+            [match_prefix_target()],
         ),
-        "mamba": _feature("Mamba state", "serve a model without it", {}, args=mamba),
         "mamba overlap": _feature(
-            "Mamba state with overlap scheduling", "use --disable-overlap-schedule", mamba_overlap
+            "Mamba state with overlap scheduling",
+            "use --disable-overlap-schedule",
+            [],
+            "postponing a retraction",
         ),
         "lora": _feature(
             "LoRA adapters", "drop --enable-lora and --lora-paths", lora, "comparing LoRA adapters"
         ),
-        "images": _feature(
-            "multimodal models", "serve a text model", {}, envs="SGLANG_MM_SKIP_COMPUTE_HASH"
+        "updates": _feature(
+            "weight updates that have no weight version", "", updates, "hooking each kind of update"
         ),
-        "updates": _feature("weight updates that have no weight version", "", updates),
         "retraction": _feature("computing a retracted request again", "", retraction),
-        "timeouts": _feature("SGLang's timeout variables", "", {}, envs=variables),
+        "timeouts": _feature("SGLang's timeout variables", "", [], envs=variables),
+    }
+
+
+def _model_features() -> dict[str, Feature]:
+    """Return the features that only some models need."""
+    remedy = "serve a model without it"
+    mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
+    return {
+        "mamba": _feature("Mamba state", remedy, [], "describing Mamba state", args=mamba),
+        "window": _feature(
+            "a pool for sliding windows",
+            "use --disable-hybrid-swa-memory",
+            [],
+            "describing a pool for windows",
+        ),
+        "mla": _feature("MLA", remedy, [], "describing an MLA cache"),
+        "sparse": _feature(
+            "sparse attention", remedy, [], "describing a sparse attention's caches"
+        ),
+        "images": _feature(
+            "multimodal models",
+            "serve a text model",
+            [],
+            "comparing images",
+            envs="SGLANG_MM_SKIP_COMPUTE_HASH",
+        ),
     }
 
 
 def _rejection_features() -> dict[str, Feature]:
     """Return the features that handle a request which SGLang rejects or cannot serve."""
-    endings = {
-        hooks.PROCESS_INPUT: ("self", "recv_reqs"),
-        hooks.STREAM_OUTPUT: ("self", "reqs"),
-        hooks.SEND_OUTPUT: ("self", "output", "recv_obj"),
-    }
-    refusals = {
-        hooks.INIT_STATES: ("self", "obj"),
-        hooks.RELEASE_STATES: ("self",),
-        hooks.FINISH_ANSWER: ("self", "out", "state"),
-        f"{hooks.TOKENIZER}.abort_request": ("self", "rid"),
-        f"{hooks.TOKENIZER}._dispatch_to_scheduler": ("self", "obj"),
-        "managers.tokenizer_manager.ReqState.dispatched": (),
-    }
-    row = {
-        hooks.FILL_ROW: ("self", "req"),
-        "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": (),
-        "managers.schedule_batch.Req.logprob": (),
-    }
-    admission = {f"{hooks.ADD_REQUEST}|{hooks.ADD_REQUEST_0_5}": ("self", "req")}
+    endings = [hooks.PROCESS_INPUT, hooks.STREAM_OUTPUT, hooks.SEND_OUTPUT]
+    refusals = [
+        hooks.INIT_STATES,
+        hooks.RELEASE_STATES,
+        hooks.FINISH_ANSWER,
+        f"{hooks.TOKENIZER}.abort_request",
+        f"{hooks.TOKENIZER}._dispatch_to_scheduler",
+        "managers.tokenizer_manager.ReqState.dispatched",
+    ]
+    row = [
+        hooks.FILL_ROW,
+        "disaggregation.utils.MetadataBuffers.output_top_logprobs_val",
+        "managers.schedule_batch.Req.logprob",
+    ]
+    admission = [add_request_target()]
     return {
         "admission": _feature("ending a request that prefill never admits", "", admission),
         "endings": _feature(
@@ -289,13 +294,20 @@ def _rejection_features() -> dict[str, Feature]:
     }
 
 
+def _without_names() -> Internals:
+    return Internals("SGLang", "sglang", TESTED, signatures=SIGNATURES)
+
+
 @cache
 def _internals() -> tuple[Internals, dict[str, Feature]]:
     features = _features()
     all_features = [*features.values(), SAMPLES, STAGING, WATCHING, HEALTH]
-    members = _qualified(MEMBERS)
-    internals = Internals(
-        "SGLang", "sglang", TESTED, members, features=all_features, uses=USES, harmless=HARMLESS
+    internals = replace(
+        _without_names(),
+        members=_qualified(MEMBERS),
+        features=all_features,
+        uses=USES,
+        harmless=HARMLESS,
     )
     return internals, features
 
@@ -317,7 +329,7 @@ def plugin_has(feature: Feature) -> bool:
 
     Unlike ``has``, this imports nothing that only the backend needs.
     """
-    return Internals("SGLang", "sglang", TESTED).has(feature)
+    return _without_names().has(feature)
 
 
 # -- the start-up check
@@ -334,7 +346,8 @@ def check_plugin() -> None:
     """Raise BadInput if the plugin cannot add its backend without affecting the others."""
     # Servers with another backend need no warning about the release.
     quiet = logging.Logger(__name__, logging.ERROR)
-    internals = _PluginInternals("SGLang", "sglang", TESTED, _qualified(PLUGIN_MEMBERS))
+    members = _qualified(PLUGIN_MEMBERS)
+    internals = _PluginInternals("SGLang", "sglang", TESTED, members, signatures=SIGNATURES)
     internals.check(_version(), quiet)
     backends = resolve_name("sglang.srt.disaggregation.utils:TransferBackend")
     methods = [
@@ -360,6 +373,11 @@ def _version() -> str:
     return str(getattr(import_module("sglang"), "__version__", "(unknown version)"))
 
 
+def _is_at_least(release: str) -> bool:
+    """Return whether the installed SGLang counts as this tested release, or as a later one."""
+    return _without_names().reference(_version()) >= release_of(release)
+
+
 def _event_problems() -> list[str]:
     """Check that the scheduler sets only known attributes on a sender, and return the problems.
 
@@ -383,10 +401,10 @@ def _event_problems() -> list[str]:
 
 def unsupported(parallel: ParallelContext, disagg: object) -> dict[str, bool]:
     """Return the refused settings that depend on the release, each with whether it is in use."""
-    policy = getattr(disagg, "disaggregation_decode_allocation_policy", None)
+    policy = getattr(disagg, "disaggregation_decode_allocation_policy", "early")
     return {
         **{f"--{name.replace('_', '-')}": getattr(parallel, name, False) for name in SHARDING},
-        "--disaggregation-decode-allocation-policy prefill_complete": policy == "prefill_complete",
+        f"--disaggregation-decode-allocation-policy {policy}": policy != "early",
         f"--pp-size {parallel.pp_size} in SGLang {_version()} (it needs 0.5.23 or later)": (
             parallel.pp_size > 1 and not _has_stage_store()
         ),
@@ -448,6 +466,11 @@ def state_pool(storage: KVStorage | KVCache, req_to_token_pool: object) -> Mamba
 # -- the scheduler
 
 
+def admission_verdict(result: AddReqResult | PrefillOutcome) -> str:
+    """Return the name of the verdict of ``add_one_req``. From 1.0.2 on, its result holds more."""
+    return str(getattr(result, "scan_verdict", result).name)
+
+
 def remaining_window_tokens(budget: PrefillBudget) -> int | None:
     """Return the free and evictable tokens of a sliding window's pool, or None without one."""
     if not hasattr(budget, "swa_never_fits"):
@@ -466,8 +489,7 @@ def is_paused(scheduler: Scheduler) -> bool:
 
 def holds_requests_while_released() -> bool:
     """Return whether a request waits while the memory saver has released the cache, as in 1.0."""
-    scheduler = import_module("sglang.srt.managers.scheduler").Scheduler
-    return hasattr(scheduler, "maybe_init_kv_release_gate")
+    return _is_at_least("1.0.1")
 
 
 def stops_receiving() -> bool:
@@ -475,22 +497,28 @@ def stops_receiving() -> bool:
 
     SGLang 1.0 moves them in each step.
     """
-    queue = getattr(import_module("sglang.srt.disaggregation.decode"), "DecodeTransferQueue", None)
-    return hasattr(queue, "pop_transferred") and not hasattr(queue, "move_transferred")
+    return not _is_at_least("1.0.1")
 
 
-def waits_to_publish() -> bool:
-    """Return whether decode holds new pages back until the pass in flight has ended, as SGLang 1.0
-    does.
+def retracts_too_early() -> bool:
+    """Return whether decode saves a retracted request's state while a pass is in flight.
+
+    SGLang 1.0.2 first takes the result of that pass.
     """
-    return hasattr(resolve_name(f"sglang.srt.{PREALLOCATION}"), "_send_waits_for_forward")
+    return not _is_at_least("1.0.2")
 
 
-def waits_to_send() -> bool:
-    """Return whether a pipeline stage gives the sender an event for each chunk, as in 1.0."""
-    return hasattr(
-        resolve_name("sglang.srt.managers.scheduler.Scheduler"), "disagg_prefill_result_wait_event"
-    )
+def waits_for_passes() -> bool:
+    """Return whether SGLang orders transfers after the passes in flight, as 1.0 does.
+
+    Its decode holds new pages back, and a pipeline stage gives the sender an event for each chunk.
+    """
+    return _is_at_least("1.0.1")
+
+
+def broadcasts_aborts() -> bool:
+    """Return whether, with DP attention, all DP ranks get the aborts of the first, as in 0.5."""
+    return not _is_at_least("1.0.1")
 
 
 def restores_too_early() -> bool:
@@ -604,14 +632,18 @@ def stage_store(parallel: ParallelContext) -> PPConsensusStore:
 
 
 def relay_failures(
-    retire: Callable[..., object], scheduler: Scheduler, release_rids: Iterable[str]
+    retire: Callable[..., object],
+    scheduler: Scheduler,
+    release_rids: Iterable[str],
+    *args: object,
+    **kwargs: object,
 ) -> object:
     """Add the failed transfers to those that a decode stage reports as ended to the next one.
 
     SGLang 0.5.23 lists only the successes, so later stages would keep every failed request and
     its pages. Later releases pass all outcomes in a dict, which is left alone.
     """
-    ended = retire(scheduler, release_rids)
+    ended = retire(scheduler, release_rids, *args, **kwargs)
     if isinstance(ended, list):
         with logged("relaying failures to the next pipeline stage"):
             waiting = {

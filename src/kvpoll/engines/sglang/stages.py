@@ -158,7 +158,7 @@ class Stages:
     ) -> tuple[list[BaseReq], list[BaseReq]]:
         """Classify verdicts as work requests, so that each DP rank keeps its own.
 
-        With DP attention, SGLang gives all DP ranks the control requests of the first.
+        With DP attention, SGLang 0.5 gives all DP ranks the control requests of the first.
         """
         work, control = split(
             receiver, [request for request in recv_reqs if not _is_carrier(request)]

@@ -52,8 +52,7 @@ class Streams:
     """Orders one scheduler's transfers after its forward passes, unless SGLang does so itself."""
 
     def __init__(self) -> None:
-        self._sglang_waits_to_publish = releases.waits_to_publish()
-        self._sglang_waits_to_send = releases.waits_to_send()
+        self._sglang_waits = releases.waits_for_passes()
         self._scheduler: Scheduler = None  # The first step sets it.
         self._reuse = Reuse()
         self._guards_publish = False
@@ -74,7 +73,7 @@ class Streams:
         if side == "decode":
             if releases.restores_too_early():
                 by_target[hooks.RESTORE_KV] = self._restore
-            if has_request_state and not self._sglang_waits_to_publish:
+            if has_request_state and not self._sglang_waits:
                 by_target[hooks.RESET_STATE] = self._reset
         elif has_host_cache and releases.sends_prefix_too_early():
             # Without the early send, the prefix goes with the first chunk.
@@ -87,7 +86,7 @@ class Streams:
         self._before_publish = None
         self._has_queued_reset = False
         self._guards_publish = (
-            not self._sglang_waits_to_publish
+            not self._sglang_waits
             and scheduler.enable_overlap
             and scheduler.disaggregation_mode.value == "decode"
         )
@@ -102,7 +101,7 @@ class Streams:
         """Return the event that a chunk must wait for, or None. given: SGLang's, if it has one."""
         if given is None:
             # A pipeline stage sends a chunk while its last launch may still be writing it.
-            return None if self._sglang_waits_to_send else self._launch_twin
+            return None if self._sglang_waits else self._launch_twin
         if self._scheduler is None or given.query():
             return given
         is_launch = given is self._launch

@@ -21,12 +21,17 @@ if TYPE_CHECKING:
 WORKAROUNDS: Final = {
     "swa_ring": " (DeepSeek-V4's unified cache on ROCm; unset SGLANG_HACK_FLASHMLA_BACKEND)",
     "dsv4_c128": " (DeepSeek-V4 on an Ascend NPU; use the transfer backend ascend)",
+    "kv_canary": " (drop --kv-canary)",
+    "kv_canary_swa": " (drop --kv-canary)",
 }
-"""The state components that do not exist on CUDA, and how to avoid them."""
+"""The state components that kvpoll does not transfer, and how to avoid them."""
+
+SPARSE_STATES: Final = ("dsa", "qsa", "minimax")
+"""How the names of a sparse attention's state components begin."""
 
 
 def check_features(
-    args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any]
+    args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any], is_mla: bool
 ) -> None:
     """Raise BadInput for a feature in use that this release lacks, or that cannot be checked."""
     parallel = get_parallel()
@@ -35,6 +40,9 @@ def check_features(
         "dp": releases.dp_size(parallel) > 1,
         "prefix cache": get_disagg().disaggregation_decode_enable_radix_cache,
         "mamba": has_state(args, "mamba"),
+        "window": has_state(args, "swa"),
+        "mla": is_mla,
+        "sparse": any(kind.value.startswith(SPARSE_STATES) for kind in args.state_types),
         "lora": server_args.enable_lora or server_args.lora_paths,
         "images": model.is_multimodal,
         "memory saver": get_exec().features.enable_memory_saver,

@@ -12,6 +12,7 @@ from typing import Final
 from kvpoll.engines.uses import Mention, Use
 
 HARMLESS: Final = (
+    "answering SGLang's calls of a backend",
     "ending a request that prefill never admits",
     "relaying rejections to the other server",
     "making a batch of a request's samples",
@@ -22,11 +23,16 @@ HARMLESS: Final = (
 
 USES: Final[dict[str, list[Use]]] = {
     "the backend's hooks": [
+        Mention("srt.disaggregation.decode", "is_rebootstrap"),
+        Mention("srt.disaggregation.utils", "kvargs"),
+    ],
+    # The backend has these for SGLang. One that SGLang drops costs nothing, and under a new name it
+    # raises an AttributeError or loses speed.
+    "answering SGLang's calls of a backend": [
         Use("srt.disaggregation.base.conn:BaseKVManager", "register_to_bootstrap"),
         Mention(
             "srt.disaggregation.decode",
-            "kv_args prefill_info_table submit_prefill_recompute kv_mgr is_rebootstrap "
-            "bootstrap_addr",
+            "kv_args prefill_info_table submit_prefill_recompute kv_mgr bootstrap_addr",
         ),
         Mention("srt.disaggregation.decode", "should_verify_kv_checksum", since="0.5.23"),
         Mention("srt.disaggregation.prefill", "is_dummy_cp_rank"),
@@ -36,8 +42,6 @@ USES: Final[dict[str, list[Use]]] = {
             since="0.5.23",
         ),
         Mention("srt.disaggregation.prefill", "deferred_bootstrap kv_shard_size", since="1.0.1"),
-        Mention("srt.disaggregation.utils", "is_hybrid_mla_backend kvargs draft_token_to_kv_pool"),
-        Mention("srt.disaggregation.utils", "req_to_token_pool", until="0.5.23"),
         Mention("srt.disaggregation.utils", "poll_pp_consensus", since="0.5.23"),
         Mention(
             "srt.disaggregation.utils", "poll_pp_release failed_by_requested_abort", since="1.0.1"
@@ -46,9 +50,15 @@ USES: Final[dict[str, list[Use]]] = {
     "ending a request that prefill never admits": [
         Use("srt.disaggregation.prefill:PrefillBootstrapQueue", "max_total_num_tokens"),
         Use(
-            "srt.managers.scheduler:Scheduler",
-            "token_to_kv_pool_allocator is_hybrid_swa tree_cache waiting_queue "
+            "srt.disaggregation.prefill:SchedulerDisaggregationPrefillMixin",
             "resolve_waiting_queue_bootstrap",
+        ),
+        Use("srt.managers.scheduler:Scheduler", "is_hybrid_swa tree_cache waiting_queue"),
+        Mention("srt.managers.scheduler", "token_to_kv_pool_allocator"),
+        Use(
+            "srt.managers.scheduler_components.prefill_admission:PrefillOutcome",
+            "scan_verdict",
+            since="1.0.2",
         ),
         Mention("srt.managers.scheduler", "can_run_list NO_TOKEN"),
         Mention("srt.managers.schedule_policy", "memory_budget", until="0.5.23"),
@@ -57,7 +67,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
         Mention(
             "srt.mem_cache.prefill_budget",
-            "PrefillBudget allocator remaining_total size_swa swa_never_fits",
+            "allocator remaining_total size_swa swa_never_fits",
         ),
         Mention("srt.mem_cache.prefill_budget", "remaining_swa", until="0.5.23"),
         Mention("srt.mem_cache.prefill_budget", "remaining_window_tokens", since="1.0.1"),
@@ -66,7 +76,6 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.sampling.sampling_params", "ignore_eos"),
     ],
     "reading the server's settings": [
-        Mention("srt.server_args", "ServerArgs"),
         Use("srt.arg_groups.fields.device:Device", "device"),
         Use(
             "srt.arg_groups.fields.disagg:Disagg",
@@ -88,10 +97,9 @@ USES: Final[dict[str, list[Use]]] = {
             "speculative_algorithm speculative_draft_model_path speculative_draft_model_revision",
         ),
         Use("srt.environ:EnvField", "get set is_set"),
-        Mention("srt.managers.data_parallel_controller", "FOLLOW_BOOTSTRAP_ROOM"),
+        Mention("srt.arg_groups.fields.parallel", "follow_bootstrap_room"),
     ],
     "finding a rank's place": [
-        Mention("srt.runtime_context", "ParallelContext"),
         Use("srt.arg_groups.fields.device:Device", "gpu_id"),
         Use(
             "srt.arg_groups.fields.parallel:Parallel",
@@ -105,7 +113,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "refusing settings that it does not support": [
-        Mention("srt.arg_groups.fields.disagg", "prefill_complete", since="0.5.23"),
+        Mention("srt.arg_groups.fields.disagg", "early", since="0.5.23"),
         Use("srt.arg_groups.fields.disagg:Disagg", "enable_pd_role_switch"),
         Use(
             "srt.arg_groups.fields.disagg:Disagg",
@@ -122,31 +130,49 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.arg_groups.fields.parallel:Parallel", "cp_kv_layout", since="1.0.1"),
     ],
     "describing the KV caches": [
-        Mention("srt.configs.model_config", "swa_num_key_value_heads"),
         Use(
             "srt.configs.model_config:ModelConfig",
-            "context_len dtype full_attention_layer_ids head_dim hf_config hf_text_config "
-            "is_multimodal model_path num_hidden_layers revision swa_attention_layer_ids",
+            "context_len dtype head_dim hf_config hf_text_config is_multimodal model_path "
+            "num_hidden_layers revision",
         ),
         Use("srt.disaggregation.base.conn:KVArgs", "kv_layout", since="0.5.23"),
         Use("srt.disaggregation.base.conn:KVArgs", "draft_kv_ring_paged", since="1.0.1"),
+        Use("srt.disaggregation.base.conn:KVArgs", "watermark_policy", since="1.0.2"),
         Use(
             "srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator",
-            "state get_kvcache",
+            "get_kvcache",
             since="1.0.1",
         ),
-        Use("srt.mem_cache.kv.state_storage:StateStorage", "pool", since="1.0.1"),
         Use("srt.mem_cache.kv.storage:KVStorage", "owner _allocator", since="1.0.1"),
+        Use("srt.mem_cache.memory_pool:KVCache", "dtype start_layer"),
+        Use("srt.mem_cache.memory_pool:MHATokenToKVPool", "head_num kv_cache_layout"),
+    ],
+    "describing Mamba state": [
+        Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "state", since="1.0.1"),
+        Use("srt.mem_cache.kv.state_storage:StateStorage", "pool", since="1.0.1"),
+        Use("srt.mem_cache.memory_pool:HybridLinearKVPool", "full_kv_pool"),
+        Use("srt.mem_cache.memory_pool:HybridReqToTokenPool", "mamba_pool", until="0.5.23"),
+        Use("srt.mem_cache.memory_pool:MambaPool", "get_state_layer_ids"),
+    ],
+    "describing a pool for windows": [
+        Mention("srt.configs.model_config", "swa_num_key_value_heads"),
+        Use(
+            "srt.configs.model_config:ModelConfig",
+            "full_attention_layer_ids swa_attention_layer_ids",
+        ),
+        Use("srt.managers.scheduler:Scheduler", "sliding_window_size"),
+        Use(
+            "srt.mem_cache.swa_memory_pool:SWAKVPool",
+            "full_kv_pool swa_kv_pool get_state_buf_infos",
+        ),
+    ],
+    "describing an MLA cache": [Use("srt.mem_cache.memory_pool:MLATokenToKVPool", "kv_lora_rank")],
+    "describing a sparse attention's caches": [
+        Use("srt.disaggregation.base.conn:KVArgs", "dsa_kv_format", since="1.0.2"),
         Use(
             "srt.mem_cache.memory_pool:DSATokenToKVPool",
             "get_state_buf_infos get_compress_tail_buf_infos index_kpool tail_extra_slots",
         ),
-        Use("srt.mem_cache.memory_pool:HybridLinearKVPool", "full_kv_pool"),
-        Use("srt.mem_cache.memory_pool:HybridReqToTokenPool", "mamba_pool"),
-        Use("srt.mem_cache.memory_pool:KVCache", "dtype start_layer"),
-        Use("srt.mem_cache.memory_pool:MHATokenToKVPool", "head_num kv_cache_layout"),
-        Use("srt.mem_cache.memory_pool:MLATokenToKVPool", "kv_lora_rank"),
-        Use("srt.mem_cache.memory_pool:MambaPool", "get_state_layer_ids"),
         Use("srt.mem_cache.memory_pool:MiniMaxSparseKVPool", "main_pool"),
         Use(
             "srt.mem_cache.minimax_m3_nvfp4_pool:MiniMaxM3Nvfp4MainKVPool",
@@ -157,20 +183,18 @@ USES: Final[dict[str, list[Use]]] = {
             "srt.mem_cache.qsa_kv_pool:QSATokenToKVPool",
             "get_qsa_pending_state_buf_infos get_qsa_compressed_state_buf_infos",
         ),
+    ],
+    "connecting the pipeline stages": [
         Use(
-            "srt.mem_cache.swa_memory_pool:SWAKVPool",
-            "full_kv_pool swa_kv_pool get_state_buf_infos",
-        ),
+            "srt.managers.scheduler_components.request_receiver:SchedulerRequestReceiver",
+            "_split_work_and_control_reqs",
+            until="0.5.23",
+        )
     ],
     "keeping transfers and queued kernels apart": [
-        Use("srt.arg_groups.fields.memory:Memory", "enable_hierarchical_cache"),
+        Use("srt.arg_groups.fields.memory:Memory", "enable_hierarchical_cache", until="0.5.21"),
         Use(
             "srt.disaggregation.decode:DecodePreallocQueue", "resume_retracted_reqs", until="0.5.23"
-        ),
-        Use(
-            "srt.disaggregation.decode:DecodePreallocQueue",
-            "_send_waits_for_forward",
-            since="1.0.1",
         ),
         Mention(
             "srt.disaggregation.prefill", "_early_send_wait_event send_kv_chunk", until="0.5.23"
@@ -182,12 +206,7 @@ USES: Final[dict[str, list[Use]]] = {
             "maybe_send_cached_prefix_chunk",
             until="0.5.23",
         ),
-        Use(
-            "srt.disaggregation.prefill:SchedulerDisaggregationPrefillMixin",
-            "disagg_prefill_result_wait_event",
-            since="1.0.1",
-        ),
-        Mention("srt.managers.scheduler", "forward_stream", until="0.5.23"),
+        Mention("srt.managers.scheduler", "forward_stream req_to_token_pool", until="0.5.23"),
         Use(
             "srt.managers.scheduler:Scheduler",
             "enable_overlap device_module schedule_stream disaggregation_mode result_queue",
@@ -213,17 +232,12 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "reading a request": [
-        Mention("srt.managers.io_struct", "BaseReq"),
         Use(
             "srt.managers.req:Req",
             "rid bootstrap_host bootstrap_port bootstrap_room return_logprob",
             since="1.0.1",
         ),
         Use("srt.managers.req:ReqLogprob", "top_logprobs_num", since="1.0.1"),
-        Use("srt.managers.req_types:MultimodalDataItem", "hash", since="1.0.1"),
-        Use("srt.managers.req_types:MultimodalInputs", "mm_items", since="1.0.1"),
-        Use("srt.managers.schedule_batch:MultimodalDataItem", "hash", until="0.5.23"),
-        Use("srt.managers.schedule_batch:MultimodalInputs", "mm_items", until="0.5.23"),
         Use(
             "srt.managers.schedule_batch:Req",
             "rid bootstrap_host bootstrap_port bootstrap_room return_logprob",
@@ -231,36 +245,50 @@ USES: Final[dict[str, list[Use]]] = {
         ),
         Use("srt.managers.schedule_batch:ReqLogprob", "top_logprobs_num", until="0.5.23"),
     ],
+    "comparing images": [
+        Use("srt.managers.req_types:MultimodalDataItem", "hash", since="1.0.1"),
+        Use("srt.managers.req_types:MultimodalInputs", "mm_items", since="1.0.1"),
+        Use("srt.managers.schedule_batch:MultimodalDataItem", "hash", until="0.5.23"),
+        Use("srt.managers.schedule_batch:MultimodalInputs", "mm_items", until="0.5.23"),
+    ],
     "keeping unsent or quarantined pages out of the prefix cache": [
         Use("srt.managers.req:Req", "lock skip_radix_cache_insert", since="1.0.1"),
         Use("srt.managers.schedule_batch:Req", "skip_radix_cache_insert", until="0.5.23"),
         Use("srt.managers.schedule_batch:Req", "lock", since="0.5.23", until="0.5.23"),
-        Use("srt.managers.scheduler:Scheduler", "sliding_window_size"),
-        Use("srt.mem_cache.common", "match_kv_cache", since="0.5.23"),
-        Mention("srt.mem_cache.common", "max_prefix_len", since="0.5.23"),
     ],
     "retracting and pausing requests": [
-        Use("srt.arg_groups.fields.schedule:Schedule", "disable_overlap_schedule"),
         Use("srt.disaggregation.decode:DecodePreallocQueue", "retracted_queue", until="0.5.23"),
-        Use("srt.disaggregation.decode:DecodeTransferQueue", "queue"),
-        Use("srt.disaggregation.decode:DecodeTransferQueue", "pop_transferred", until="0.5.23"),
-        Use("srt.disaggregation.decode:DecodeTransferQueue", "move_transferred", since="1.0.1"),
+        Use(
+            "srt.disaggregation.decode:DecodeTransferQueue", "pop_transferred queue", until="0.5.23"
+        ),
         Use(
             "srt.disaggregation.decode:SchedulerDisaggregationDecodeMixin",
             "process_decode_queue",
             until="0.5.23",
         ),
-        Use("srt.managers.schedule_batch:NextBatchPlan", "batch_to_run running_batch"),
-        Use("srt.managers.schedule_batch:ScheduleBatch", "forward_mode is_empty"),
-        Use("srt.managers.scheduler:Scheduler", "disagg_decode_transfer_queue last_batch"),
         Use(
             "srt.managers.scheduler:Scheduler",
-            "disagg_decode_prealloc_queue waiting_queue",
+            "disagg_decode_prealloc_queue disagg_decode_transfer_queue waiting_queue",
             until="0.5.23",
         ),
         Use("srt.managers.scheduler:Scheduler", "pause_state", since="1.0.1"),
+    ],
+    "postponing a retraction": [
+        Use("srt.arg_groups.fields.schedule:Schedule", "disable_overlap_schedule", until="1.0.1"),
+        Use(
+            "srt.disaggregation.decode:SchedulerDisaggregationDecodeMixin",
+            "get_next_disagg_decode_batch_to_run",
+            until="1.0.1",
+        ),
+        Use("srt.managers.schedule_batch", "retract_decode", since="1.0.1", until="1.0.1"),
+        Use(
+            "srt.managers.schedule_batch:NextBatchPlan", "batch_to_run running_batch", until="1.0.1"
+        ),
+        Use("srt.managers.schedule_batch:ScheduleBatch", "forward_mode is_empty", until="1.0.1"),
+        Use("srt.managers.schedule_batch:ScheduleBatch", "retract_decode", until="0.5.23"),
+        Use("srt.managers.scheduler:Scheduler", "last_batch update_running_batch", until="1.0.1"),
         Use("srt.model_executor.forward_batch_info:ForwardMode", "is_idle", until="0.5.23"),
-        Use("srt.model_executor.forward_mode:ForwardMode", "is_idle", since="1.0.1"),
+        Use("srt.model_executor.forward_mode:ForwardMode", "is_idle", since="1.0.1", until="1.0.1"),
     ],
     "relaying rejections to the other server": [
         Use("srt.entrypoints.http_server", "app get_global_state"),
@@ -288,7 +316,6 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.managers.tokenizer_manager:TokenizerManager", "rid_to_state"),
     ],
     "following the memory saver": [
-        Use("srt.managers.scheduler:Scheduler", "maybe_init_kv_release_gate", since="1.0.1"),
         Mention("srt.arg_groups.fields.exec_", "features"),
         Use(
             "srt.arg_groups.fields.exec_:ExecFeatures",
@@ -338,17 +365,21 @@ USES: Final[dict[str, list[Use]]] = {
             "load_format selector weight_version",
         ),
         Use("srt.managers.io_struct:UpdateWeightsFromTensorReqOutput", "success"),
+        Mention("srt.model_executor.weight_checker", "reset_tensors", since="1.0.1"),
+        Mention("srt.utils.weight_checker", "reset_tensors", until="0.5.23"),
+    ],
+    # A missing one may have a name that ``updates.LOADS`` overlooks.
+    "hooking each kind of update": [
         Use(
             "srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager",
-            "update_weights_from_distributed update_weights_from_ipc update_weights_from_tensor",
+            "update_weights_from_disk update_weights_from_distributed update_weights_from_ipc "
+            "update_weights_from_tensor",
         ),
         Use(
             "srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager",
             "plugin_weight_update",
             since="1.0.1",
         ),
-        Mention("srt.model_executor.weight_checker", "reset_tensors", since="1.0.1"),
-        Mention("srt.utils.weight_checker", "reset_tensors", until="0.5.23"),
     ],
     "comparing LoRA adapters": [
         Use("srt.lora.lora:LoRAAdapter", "_process_weight config"),

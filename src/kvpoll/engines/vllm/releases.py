@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvpoll.engines.internals import Feature, Internals
+from kvpoll.engines.vllm.signatures import SIGNATURES
 from kvpoll.engines.vllm.used_names import HARMLESS, USES
 
 if TYPE_CHECKING:
@@ -39,80 +40,81 @@ _REQUEST: Final = "vllm.v1.request:Request"
 _CONNECTOR: Final = "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1"
 
 
-def _members(owner: str, names: str) -> dict[str, tuple[str, ...]]:
-    return {f"vllm.{owner}.{name}": () for name in names.split()}
+def _members(owner: str, names: str) -> list[str]:
+    return [f"vllm.{owner}.{name}" for name in names.split()]
 
 
 MEDIA: Final = Feature(
     name="images and other media",
     remedy="serve a text model",
-    members={
-        f"{_REQUEST}.mm_features": (),
-        **_members(
-            "multimodal.inputs:MultiModalFeatureSpec", "mm_position mm_hash identifier data"
-        ),
-        **_members("v1.request:Request", "cache_salt block_hashes update_block_hashes"),
-    },
+    members=[
+        f"{_REQUEST}.mm_features",
+        *_members("multimodal.inputs:MultiModalFeatureSpec", "mm_position mm_hash identifier data"),
+        *_members("v1.request:Request", "cache_salt block_hashes update_block_hashes"),
+    ],
     purposes=("serving media that only prefill has",),
 )
 EMBEDDINGS: Final = Feature(
     name="prompt embeddings",
     remedy="drop --enable-prompt-embeds",
-    members={f"{_REQUEST}.prompt_embeds": ()},
+    members=[f"{_REQUEST}.prompt_embeds"],
 )
 LORA: Final = Feature(
     name="LoRA adapters",
     remedy="drop --enable-lora",
-    members={
-        f"{_REQUEST}.lora_request": (),
-        **_members("lora.request:LoRARequest", "lora_name lora_path lora_int_id"),
-    },
+    members=[
+        f"{_REQUEST}.lora_request",
+        *_members("lora.request:LoRARequest", "lora_name lora_path lora_int_id"),
+    ],
     purposes=("comparing LoRA adapters",),
 )
 SHORTENING: Final = Feature(
     name="sliding windows, recurrent state and multi-module MTP",
     remedy="serve a model with full attention only",
-    members={
-        **_members("v1.request:Request", "_all_token_ids max_tokens output_token_ids"),
-        f"{_REQUEST}.skip_reading_external_kv|{_REQUEST}.skip_reading_prefix_cache": (),
-    },
+    members=[
+        *_members("v1.request:Request", "_all_token_ids max_tokens output_token_ids"),
+        f"{_REQUEST}.skip_reading_external_kv|{_REQUEST}.skip_reading_prefix_cache",
+    ],
     if_present={
         # From 0.34 on. A release with managers that lacks the method has moved it, and would keep a
         # stale hash.
-        f"{_REQUEST}.truncate_block_hashes|{_GROUP}.manager_config": {
-            f"{_REQUEST}.truncate_block_hashes": (
-                "self",
-                "hash_block_size",
-                "num_hash_lookahead_tokens",
-            ),
-            **_members("v1.kv_cache_interface:KVCacheConfig", "hash_block_size"),
-            **_members("config:VllmConfig", "num_hash_lookahead_tokens"),
-        }
+        f"{_REQUEST}.truncate_block_hashes|{_GROUP}.manager_config": [
+            f"{_REQUEST}.truncate_block_hashes",
+            *_members("v1.kv_cache_interface:KVCacheConfig", "hash_block_size"),
+            *_members("config:VllmConfig", "num_hash_lookahead_tokens"),
+        ]
     },
     purposes=("shortening a prompt",),
 )
 STATES: Final = Feature(
     name="recurrent state",
     remedy="serve a model without Mamba or linear attention",
-    members={
-        "vllm.model_executor.layers.mamba.mamba_utils:is_conv_state_dim_first": (),
-        **_members("config:VllmConfig", "num_speculative_tokens"),
-        **_members(
+    members=[
+        "vllm.model_executor.layers.mamba.mamba_utils:is_conv_state_dim_first",
+        *_members("config:VllmConfig", "num_speculative_tokens"),
+        *_members(
             "v1.kv_cache_interface:MambaSpec",
             "shapes dtypes mamba_type tp_replicated state_content_size_bytes",
         ),
         "vllm.v1.kv_cache_interface:MambaSpec.num_speculative_blocks"
-        "|vllm.v1.core.single_type_kv_cache_manager:MambaManager.Params.num_speculative_blocks": (),
-    },
+        "|vllm.v1.core.single_type_kv_cache_manager:MambaManager.Params.num_speculative_blocks",
+    ],
+    purposes=("describing a recurrent state",),
 )
 SPECULATION: Final = Feature(
     name="speculative decoding",
     remedy="drop --speculative-config",
-    members={
-        **_members("config:VllmConfig", "num_prefill_lookahead_tokens"),
-        **_members("config:ModelConfig", "get_total_num_hidden_layers"),
-        **_members("config:SpeculativeConfig", "method draft_model_config"),
-    },
+    members=[
+        *_members("config:VllmConfig", "num_prefill_lookahead_tokens"),
+        *_members("config:ModelConfig", "get_total_num_hidden_layers"),
+        *_members("config:SpeculativeConfig", "method draft_model_config"),
+    ],
+    purposes=("finding the layers of a draft model",),
+)
+DRAFTER_WAITS: Final = Feature(
+    name="starting a load without waiting for the drafter",
+    remedy="",
+    purposes=("leaving the wait for a drafter to vLLM",),
 )
 TENSOR_PARALLEL: Final = Feature(
     name="tensor parallelism",
@@ -122,15 +124,14 @@ TENSOR_PARALLEL: Final = Feature(
 CONTEXT_PARALLEL: Final = Feature(
     name="decode context parallelism",
     remedy="drop --decode-context-parallel-size",
-    members={
-        **_members("config:ParallelConfig", "cp_kv_cache_interleave_size"),
-        **_members("v1.kv_cache_interface:AttentionSpec", "dcp_sharded"),
-    },
+    members=[
+        *_members("config:ParallelConfig", "cp_kv_cache_interleave_size"),
+        *_members("v1.kv_cache_interface:AttentionSpec", "dcp_sharded"),
+    ],
 )
 REGISTERING: Final = Feature(
     name="transports that register the KV cache",
     remedy='use "transport": "tcp"',
-    members={},
     if_present={
         f"vllm.{_CONNECTOR}.kv_cache_access": _members(
             "config.kv_transfer:KVCacheAccess", "IN_PROCESS REGISTERS EXPORTS_FABRIC LEGACY_IPC"
@@ -140,10 +141,10 @@ REGISTERING: Final = Feature(
 PAUSES: Final = Feature(
     name="telling a paused scheduler from an idle one",
     remedy="",
-    members={
-        **_members("v1.core.sched.interface:SchedulerInterface", "pause_state set_pause_state"),
-        **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
-    },
+    members=[
+        *_members("v1.core.sched.interface:SchedulerInterface", "pause_state set_pause_state"),
+        *_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
+    ],
 )
 WAKING: Final = Feature(
     name="waking an idle engine, for its last metrics or during a long pause",
@@ -153,16 +154,13 @@ WAKING: Final = Feature(
 BALANCING: Final = Feature(
     name="keeping the samples of a call on one DP rank",
     remedy="",
-    members={
-        "vllm.v1.engine.core_client:DPLBAsyncMPClient.get_core_engine_for_request": (
-            "self",
-            "request",
-        ),
-        **_members(
+    members=[
+        "vllm.v1.engine.core_client:DPLBAsyncMPClient.get_core_engine_for_request",
+        *_members(
             "v1.engine:EngineCoreRequest",
             "data_parallel_rank arrival_time sampling_params prompt_token_ids",
         ),
-    },
+    ],
 )
 DUPLICATES: Final = Feature(
     name="computing a duplicate request under the failure policy 'fail'",
@@ -179,124 +177,117 @@ INPUT_THREAD: Final = Feature(
 FIRST_TOKEN: Final = Feature(
     name="handing over prefill's first token",
     remedy="",
-    members={
-        "vllm.v1.core.sched.utils:check_stop": ("request", "max_model_len"),
-        **_members(
+    members=[
+        "vllm.v1.core.sched.utils:check_stop",
+        *_members(
             "v1.core.sched.scheduler:Scheduler",
             "running max_model_len failed_recving_kv_req_ids _preempt_request "
             "_inflight_prefill_reserved_blocks needs_kv_cache_zeroing",
         ),
-        **_members(
+        *_members(
             "v1.core.kv_cache_manager:KVCacheManager",
             "allocate_slots cache_blocks estimate_cached_tokens",
         ),
-        **_members(
+        *_members(
             "v1.request:Request",
             "max_tokens resumable drop_stale_output append_output_token_ids take_prefill_stats "
             "events record_event take_events trace_headers get_finished_reason stop_reason "
             "spec_decode_metrics",
         ),
-        **_members(
+        *_members(
             "sampling_params:SamplingParams",
             "min_tokens all_stop_token_ids seed temperature top_k top_p min_p logit_bias logprobs "
             "logprob_token_ids prompt_logprobs prompt_logprob_token_ids structured_outputs "
             "thinking_token_budget trace_decode_token_ids",
         ),
-        **_members(
+        *_members(
             "v1.engine:EngineCoreOutput",
             "events prefill_stats trace_headers stop_reason spec_decode_metrics",
         ),
-        **_members("v1.engine:EngineCoreOutputs", "timestamp"),
-        **_members("v1.engine:EngineCoreEventType", "SCHEDULED"),
-        **_members("v1.request:RequestStatus", "RUNNING"),
-        **_members("v1.metrics.stats:PrefillStats", "finalize"),
-        **_members("v1.outputs:ModelRunnerOutput", "req_ids sampled_token_ids"),
-        **_members("v1.outputs:AsyncModelRunnerOutput", "get_output"),
-        **_members("config:VllmConfig", "watermark_config aux_output_config"),
-        **_members("config:AuxOutputConfig", "enabled"),
-        **_members("config:ParallelConfig", "worker_cls"),
-        **_members(
+        *_members("v1.engine:EngineCoreOutputs", "timestamp"),
+        *_members("v1.engine:EngineCoreEventType", "SCHEDULED"),
+        *_members("v1.request:RequestStatus", "RUNNING"),
+        *_members("v1.metrics.stats:PrefillStats", "finalize"),
+        *_members("v1.outputs:ModelRunnerOutput", "req_ids sampled_token_ids"),
+        *_members("v1.outputs:AsyncModelRunnerOutput", "get_output"),
+        *_members("config:VllmConfig", "watermark_config aux_output_config"),
+        *_members("config:AuxOutputConfig", "enabled"),
+        *_members("config:ParallelConfig", "worker_cls"),
+        *_members(
             "config:ModelConfig",
             "get_vocab_size head_dtype is_diffusion runner_type logits_processors "
             "return_sampling_mask",
         ),
-    },
+    ],
     purposes=("handing over prefill's first token",),
 )
 HEALTH: Final = Feature(
     name="reporting its health through /health",
     remedy="",
-    members={
-        "vllm.entrypoints.serve.instrumentator.health:engine_client": ("request",),
-        "vllm.v1.engine.exceptions:EngineDeadError": (),
-        **_members("v1.engine.core_client:AsyncMPClient", "core_engines _call_utility_async"),
-    },
+    members=[
+        "vllm.entrypoints.serve.instrumentator.health:engine_client",
+        "vllm.v1.engine.exceptions:EngineDeadError",
+        *_members("v1.engine.core_client:AsyncMPClient", "core_engines _call_utility_async"),
+    ],
 )
 METRICS: Final = Feature(
     name="its metrics on vLLM's /metrics",
     remedy="",
-    members={
-        "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorStats": (),
-        "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics": (),
-        f"vllm.{_CONNECTOR}.get_kv_connector_stats": ("self",),
-        f"vllm.{_CONNECTOR}.build_kv_connector_stats": ("data",),
-        f"vllm.{_CONNECTOR}.build_prom_metrics": (
-            "vllm_config",
-            "metric_types",
-            "labelnames",
-            "per_engine_labelvalues",
-        ),
-    },
+    members=[
+        "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorStats",
+        "vllm.distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics",
+        f"vllm.{_CONNECTOR}.get_kv_connector_stats",
+        f"vllm.{_CONNECTOR}.build_kv_connector_stats",
+        f"vllm.{_CONNECTOR}.build_prom_metrics",
+    ],
 )
 
 INTERNALS: Final = Internals(
     engine="vLLM",
     package="vllm",
     tested=("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"),
-    members={
-        **_members(
+    members=[
+        *_members(
             "v1.request:Request",
             "request_id kv_transfer_params status prompt_token_ids num_prompt_tokens",
         ),
-        **_members(
-            "v1.request:Request", "arrival_time client_index num_computed_tokens num_tokens"
-        ),
-        **_members(
+        *_members("v1.request:Request", "arrival_time client_index num_computed_tokens num_tokens"),
+        *_members(
             "v1.request:RequestStatus", "FINISHED_LENGTH_CAPPED FINISHED_STOPPED FINISHED_ERROR"
         ),
-        **_members(
+        *_members(
             "v1.core.sched.interface:SchedulerInterface", "finish_requests update_from_output"
         ),
-        **_members("v1.core.block_pool:BlockPool", "blocks null_block touch free_blocks"),
-        **_members("v1.core.kv_cache_utils:KVCacheBlock", "block_id block_hash is_null"),
-        **_members("v1.core.kv_cache_manager:KVCacheBlocks", "blocks"),
-        **_members(
+        *_members("v1.core.block_pool:BlockPool", "blocks null_block touch free_blocks"),
+        *_members("v1.core.kv_cache_utils:KVCacheBlock", "block_id block_hash is_null"),
+        *_members("v1.core.kv_cache_manager:KVCacheBlocks", "blocks"),
+        *_members(
             "v1.core.sched.output:SchedulerOutput",
             "num_scheduled_tokens total_num_scheduled_tokens",
         ),
-        **_members(
+        *_members(
             "v1.outputs:KVConnectorOutput",
             "kv_connector_worker_meta finished_recving failed_recving",
         ),
-        **_members(
+        *_members(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults",
             "failed_recving",
         ),
-        **_members("config:VllmConfig", "lora_config speculative_config"),
-        **_members("config:ModelConfig", "is_multimodal_model enable_prompt_embeds"),
-        **_members(
+        *_members("config:VllmConfig", "lora_config speculative_config"),
+        *_members("config:ModelConfig", "is_multimodal_model enable_prompt_embeds"),
+        *_members(
             "config:ParallelConfig",
             "data_parallel_index decode_context_parallel_size prefill_context_parallel_size",
         ),
-        **_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
-        f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
-    },
+        *_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
+        f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec",
+    ],
     if_present={
         f"{_GROUP}Spec": _members("v1.kv_cache_interface:KVCacheGroupSpec", "layer_names"),
-        f"{_GROUP}.manager_config": {
-            **_members("v1.kv_cache_interface:KVCacheGroup", "kv_cache_specs block_size"),
-            **_members("v1.kv_cache_interface:ManagerConfig", "manager_cls"),
-        },
+        f"{_GROUP}.manager_config": [
+            *_members("v1.kv_cache_interface:KVCacheGroup", "kv_cache_specs block_size"),
+            *_members("v1.kv_cache_interface:ManagerConfig", "manager_cls"),
+        ],
     },
     features=(
         MEDIA,
@@ -305,6 +296,7 @@ INTERNALS: Final = Internals(
         SHORTENING,
         STATES,
         SPECULATION,
+        DRAFTER_WAITS,
         TENSOR_PARALLEL,
         CONTEXT_PARALLEL,
         REGISTERING,
@@ -319,6 +311,7 @@ INTERNALS: Final = Internals(
     ),
     uses=USES,
     harmless=HARMLESS,
+    signatures=SIGNATURES,
 )
 
 NEWER_HOOKS: Final = frozenset(
@@ -522,7 +515,7 @@ def output_waits_for_drafter() -> bool:
     0.36 on.
     """
     connectors = import_module("vllm.distributed.kv_transfer.kv_connector.v1.base")
-    return hasattr(connectors.KVConnectorBase_V1, "has_unordered_loads")
+    return hasattr(connectors.KVConnectorBase_V1, "has_unordered_loads") and has(DRAFTER_WAITS)
 
 
 def skips_loads(request: Request) -> bool:

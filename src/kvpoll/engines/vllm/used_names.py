@@ -12,12 +12,14 @@ from typing import Final
 from kvpoll.engines.uses import Mention, Use
 
 HARMLESS: Final = (
+    "the connector's hooks that only save time",
     "serving behind the Rust frontend",
     "ending a request with an error",
     "letting decode skip tokenizing",
     "passing on KV checksums",
     "freeing prefill's blocks when decode rejects a request",
     "keeping the samples of a call on one DP rank",
+    "dividing blocks for a peer with another block size",
     "waking an idle engine",
     "reporting its health and metrics",
 )
@@ -27,9 +29,13 @@ USES: Final[dict[str, list[Use]]] = {
     "the connector's hooks": [
         Use(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
-            "wait_for_layer_load save_kv_layer request_finished get_required_kvcache_layout "
             "_kv_transfer_config _vllm_config _kv_cache_config _get_connector_metadata "
-            "has_connector_metadata",
+            "has_connector_metadata get_num_new_matched_tokens get_transfer_results "
+            "has_pending_push_work",
+        ),
+        Use(
+            "distributed.kv_transfer.kv_connector.v1.base:SupportsHMA",
+            "request_finished_all_groups",
         ),
         Use(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
@@ -46,14 +52,20 @@ USES: Final[dict[str, list[Use]]] = {
             "kv_cache_access",
             since="0.34",
         ),
+        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorRole", "SCHEDULER"),
+        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorWorkerMetadata", "aggregate"),
+        Use("v1.outputs:KVConnectorOutput", "finished_sending"),
+    ],
+    "the connector's hooks that only save time": [
+        Use(
+            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
+            "wait_for_layer_load save_kv_layer request_finished get_required_kvcache_layout",
+        ),
         Use(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
             "supports_transfer_polling",
             since="0.35",
         ),
-        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorRole", "SCHEDULER"),
-        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorWorkerMetadata", "aggregate"),
-        Use("v1.outputs:KVConnectorOutput", "finished_sending"),
     ],
     "serving behind the Rust frontend": [Mention("envs", "VLLM_USE_RUST_FRONTEND", since="0.32")],
     "finding the worker and the engine core": [
@@ -72,7 +84,8 @@ USES: Final[dict[str, list[Use]]] = {
         Use("config.load:LoadConfig", "download_dir load_format"),
         Use(
             "config.model:ModelConfig",
-            "dtype enable_sleep_mode hf_config hf_text_config max_model_len model revision use_mla",
+            "dtype enable_sleep_mode hf_config hf_text_config max_model_len model model_weights "
+            "revision use_mla",
         ),
         Use(
             "config.parallel:ParallelConfig",
@@ -90,12 +103,8 @@ USES: Final[dict[str, list[Use]]] = {
     ],
     "describing the KV caches": [
         Use("config.compilation:CompilationConfig", "static_forward_context"),
-        Mention("config.speculative", "eagle eagle3 mtp dflash dspark draft_model"),
-        Use("config.speculative:SpeculativeConfig", "speculator_config", since="0.34"),
         Use("v1.attention.backend:AttentionBackend", "get_name"),
-        Use("v1.attention.backends.registry:MambaAttentionBackendEnum", "MAMBA2 GDN_ATTN"),
         Use("v1.kv_cache_interface", "MambaSpec MLAAttentionSpec"),
-        Use("v1.kv_cache_interface", "KVCacheGroupSpec", until="0.34"),
         Use("v1.kv_cache_interface:AttentionSpec", "num_kv_heads max_tp_shards"),
         Use("v1.kv_cache_interface:KVCacheConfig", "global_kv_cache_groups", since="0.36"),
         Use(
@@ -110,6 +119,13 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.kv_cache_interface:KVCacheSpec", "slice_for_tp_transfer", since="0.36"),
         Use("v1.kv_cache_interface:ManagerConfig", "params", since="0.35"),
         Use("v1.kv_cache_interface:UniformTypeKVCacheSpecs", "kv_cache_specs", until="0.34"),
+    ],
+    "describing a recurrent state": [
+        Use("v1.attention.backends.registry:MambaAttentionBackendEnum", "MAMBA2 GDN_ATTN")
+    ],
+    "finding the layers of a draft model": [
+        Mention("config.speculative", "eagle eagle3 mtp dflash dspark draft_model"),
+        Use("config.speculative:SpeculativeConfig", "speculator_config", since="0.34"),
         Use(
             "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig",
             "base_method",
@@ -117,8 +133,6 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "serving a peer with another block size": [
-        Use("model_executor.layers.attention_layer_base:AttentionLayerBase", "get_attn_backend"),
-        Mention("v1.attention.backends.cpu_attn", "isa vec vec16"),
         Use("v1.core.kv_cache_coordinator:KVCacheCoordinator", "single_type_managers"),
         Use("v1.core.kv_cache_manager:KVCacheManager", "coordinator"),
         Use(
@@ -126,6 +140,10 @@ USES: Final[dict[str, list[Use]]] = {
             "num_cached_block get_num_skipped_tokens",
         ),
         Use("v1.worker.worker_base:WorkerBase", "vllm_config"),
+    ],
+    "dividing blocks for a peer with another block size": [
+        Use("model_executor.layers.attention_layer_base:AttentionLayerBase", "get_attn_backend"),
+        Mention("v1.attention.backends.cpu_attn", "isa vec vec16"),
     ],
     "counting each layer's KV heads": [
         Use("config.model:ModelConfig", "model_arch_config"),
@@ -136,14 +154,16 @@ USES: Final[dict[str, list[Use]]] = {
     "keeping queued kernels from overwriting received KV": [
         Use("config.cache:CacheConfig", "use_replayssm"),
         Use("config.vllm:VllmConfig", "max_concurrent_batches"),
+        Use("v1.core.kv_cache_utils:KVCacheBlockCopy", "src_block_id dst_block_id"),
+        Use("v1.core.sched.output:SchedulerOutput", "new_block_ids_to_zero kv_cache_block_copies"),
+        Use("v1.core.sched.scheduler:Scheduler", "defer_block_free"),
+    ],
+    "leaving the wait for a drafter to vLLM": [
         Use(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
             "has_unordered_loads",
             since="0.36",
         ),
-        Use("v1.core.kv_cache_utils:KVCacheBlockCopy", "src_block_id dst_block_id"),
-        Use("v1.core.sched.output:SchedulerOutput", "new_block_ids_to_zero kv_cache_block_copies"),
-        Use("v1.core.sched.scheduler:Scheduler", "defer_block_free"),
         Mention("v1.worker.gpu.model_runner", "requires_step_completion", since="0.36"),
     ],
     "recovering from a failed or aborted load": [
@@ -179,7 +199,6 @@ USES: Final[dict[str, list[Use]]] = {
             "v1.worker.gpu.sample.sampler:Sampler",
             "sample sampling_states req_states logits_processors use_flashinfer",
         ),
-        Mention("v1.worker.gpu.sample.sampler", "idx_mapping_np"),
         Use("v1.worker.gpu.sample.states:SamplingStates", "add_request seeds_set"),
         Use("v1.worker.gpu.states:RequestState", "index_to_req_id"),
         Use(
@@ -281,7 +300,7 @@ USES: Final[dict[str, list[Use]]] = {
         ),
         Mention("model_executor.model_loader.default_loader", "load_weights"),
         Use("v1.worker.gpu_worker:Worker", "get_draft_model"),
-        Use("v1.worker.worker_base:WorkerWrapperBase", "init_device vllm_config"),
+        Use("v1.worker.worker_base:WorkerWrapperBase", "init_device vllm_config worker"),
     ],
     "following updates of the weights": [
         Use("config.parallel:ParallelConfig", "worker_extension_cls"),

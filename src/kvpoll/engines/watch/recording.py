@@ -25,7 +25,7 @@ VERSION: Final = 2
 READABLE: Final = (1, VERSION)
 """Format 2 only adds to format 1: the ``Record``s, ``follows_t``, and more causes of a failure."""
 
-TESTED: Final = {"vLLM": ("0.32", "0.36"), "SGLang": ("0.5.23", "1.0.1")}
+TESTED: Final = {"vLLM": ("0.32", "0.36"), "SGLang": ("0.5.23", "1.0.1", "1.0.2")}
 """The releases on which the watcher has run."""
 
 OFFER: Final = "Metadata"

@@ -28,7 +28,9 @@ def default_kind(engine: str, transport: str) -> str:
     The GPU must be selected.
     """
     if engine == "sglang":
-        pool = os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "")
+        # SGLang 1.0.2 prefers the shorter name.
+        former = os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "")
+        pool = os.environ.get("SGLANG_CUSTOM_MEM_POOL", former)
         return SGLANG_POOLS.get(pool) or SGLANG_POOLS.get(pool.lower(), "torch")
     if not find_spec("vllm") or not find_spec("vllm.utils.vmm_driver"):
         return "torch"

@@ -25,7 +25,7 @@ from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.disaggregation import utils
 from sglang.srt.disaggregation.base.conn import KVArgs, StateType
 
-from kvpoll.engines.sglang import caches
+from kvpoll.engines.sglang import caches, support
 from kvpoll.engines.sglang import groups as sglang_groups
 from kvpoll.harness.servers import sglang_rank
 from kvpoll.runtime.pools.matching import mismatch
@@ -81,7 +81,7 @@ def servers(tmp_path):
 def test_every_state_type_of_cuda_has_a_row_and_a_test():
     tested = {name for groups in GROUPS.values() for name in groups} - {"kv"}
     assert tested == sglang_groups.STATES.keys()
-    assert {kind.value for kind in StateType} - tested <= {"swa_ring", "dsv4_c128"}
+    assert {kind.value for kind in StateType} - tested <= support.WORKAROUNDS.keys()
 
 
 @pytest.mark.parametrize("model", GROUPS)
@@ -261,6 +261,33 @@ def test_two_prefill_stages_together_fill_every_buffer_of_decode(tmp_path, monke
     # Every stage of Qwen3.8 has the same RoPE positions.
     shared = set(first.all_layers) & set(second.all_layers)
     assert len(shared) == (1 if model is models.qwen3_8 else 0)
+
+
+def stated_layout(rank, stated):
+    """In a rank's process: return the layout of DeepSeek-V3.2 with these fields of ``KVArgs``."""
+    args = describe(rank._kv_args(), models.deepseek_v3_2().pool)
+    vars(args).update(stated)
+    model = ModelConfig.from_server_args(rank.manager)
+    return caches.adopt(args, rank.manager, model, {}, True)[0].layout
+
+
+@pytest.mark.parametrize(
+    ("field", "values", "cause"),
+    [
+        ("watermark_policy", ("1f", None), "options) differs: prefill has 1f, decode has none"),
+        ("watermark_policy", ("1f", "2e"), "options) differs: prefill has 1f, decode has 2e"),
+        ("dsa_kv_format", ("fp8_ds_mla:32:16", "raw_fp8:32:16"), "encoding of the DSA cache"),
+    ],
+)
+def test_what_sglang_states_about_a_server_must_agree(tmp_path, monkeypatch, field, values, cause):
+    monkeypatch.setattr(sglang_rank.Rank, "stated_layout", stated_layout, raising=False)
+    process = Process(NoBackend(), "prefill", 0, tmp_path)
+    try:
+        prefill, decode = (process.call("stated_layout", {field: each}) for each in values)
+    finally:
+        process.kill()
+    assert cause in mismatch(prefill, decode)
+    assert mismatch(prefill, prefill) is None and mismatch(decode, decode) is None
 
 
 class NoBackend:

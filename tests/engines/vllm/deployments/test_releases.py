@@ -165,7 +165,7 @@ def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.Mo
 @pytest.mark.ci
 def test_no_feature_is_off() -> None:
     complaints = renamed_internals.complaints(releases.check, logging.getLogger("vllm.kvpoll"))
-    assert "has not found" not in complaints
+    assert "may not work" not in complaints
     assert {
         each.name: releases.INTERNALS.lacks(each)
         for each in releases.INTERNALS.features
@@ -189,6 +189,21 @@ def test_each_internal_is_named_when_it_is_renamed() -> None:
             f"{base.__module__}:{base.__name__}.{name}" for name in hooks if hasattr(base, name)
         }
     assert renamed_internals.unnoticed(declared, check, logging.getLogger("vllm.kvpoll")) == []
+
+
+@pytest.mark.ci_newest
+@pytest.mark.ci
+def test_each_function_is_named_when_its_signature_changes() -> None:
+    table = releases.INTERNALS
+
+    def report() -> str:
+        found = renamed_internals.complaints(releases.check, logging.getLogger("vllm.kvpoll"))
+        # A refusal comes before the warnings about features.
+        return " ".join([found, *(each for part in table.features for each in table.lacks(part))])
+
+    declared = renamed_internals.declared_names(table, releases.version())
+    silent = renamed_internals.unnoticed_signatures(table, declared, report)
+    assert (silent, report()) == ([], "")
 
 
 def test_a_plain_model_serves_on_a_build_that_has_moved_the_internals_of_every_feature(

@@ -224,11 +224,17 @@ def _cause_and_remedy(error: Exception) -> str:
         return f"{cause}; give {VARIABLE} a writable folder with free space"
     if isinstance(error, NotWatchable):
         return f"{error}; unset {VARIABLE} for this server"
+    if isinstance(error, EngineChanged):
+        cause = str(error)
     return f"{cause}; this release of the engine may need a newer kvpoll"
 
 
 class NotWatchable(Exception):
     """The server uses a connector that the watcher does not know."""
+
+
+class EngineChanged(Exception):
+    """An internal that the watcher relies on is missing, or is no longer as it expects."""
 
 
 def folder() -> Path:

@@ -6,7 +6,9 @@ decode sends to prefill, which are in host memory by then.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import gc
 import logging
 import socket
 import threading
@@ -14,14 +16,14 @@ import traceback
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from pkgutil import resolve_name
 from typing import Any, ClassVar, Final
 
 import numpy as np
 
 from kvpoll.engines.sglang import hooks
-from kvpoll.engines.watch.recorder import statuses
+from kvpoll.engines.watch.recorder import statuses, used_names
 from kvpoll.engines.watch.recorder.recorder import (
+    EngineChanged,
     NotWatchable,
     Recorder,
     call_note,
@@ -41,8 +43,8 @@ WAITING_FOR_INPUT: Final = POLL_NUMBERS["WaitingForInput"]
 
 BACKENDS: Final = {"mooncake": "Mooncake", "nixl": "NIXL"}
 FAKE_BACKEND: Final = f"{hooks.PACKAGE}.disaggregation.fake.conn"
-COMPLETE_RESULTS: Final = (0, (True, False))
-"""What a method of ``hooks.WAIT_FOR_WRITE`` returns after a success, in each backend."""
+COMPLETE_RESULTS: Final = (0, (True, False), None)
+"""What the methods of ``hooks.WAIT_FOR_WRITE`` return after a success. One raises otherwise."""
 
 BACKEND_LOGGER: Final = f"{hooks.PACKAGE}.disaggregation.common.conn"
 REGISTERING: Final = ("register_to_bootstrap", "_register_topology_row")
@@ -70,10 +72,8 @@ def _install(backend: str) -> None:
     with setting_up(logger):
         if backend not in BACKENDS:
             raise NotWatchable(f"it watches the backends mooncake and nixl, and not {backend}")
-        points = _points(backend)
-        for name in points:
-            resolve_name(f"{hooks.PACKAGE}.{name}")
-        hooks.install_on_top(points)
+        names = used_names.require(used_names.SGLANG, _version(), used_names.EVERY_BACKEND, backend)
+        hooks.install_on_top(_points(backend, names))
         logging.getLogger(BACKEND_LOGGER).addFilter(_keep_error)
         # This comes last, so that the other hooks stay idle if one of them could not be applied.
         hooks.install_on_top({hooks.CREATE_MANAGER: functools.partial(_create_manager, backend)})
@@ -83,11 +83,13 @@ def _install(backend: str) -> None:
 
 def _keep_error(record: logging.LogRecord) -> bool:
     if record.levelno >= logging.ERROR and record.funcName in (*REGISTERING, LOOKING_UP):
-        LAST_ERRORS[record.funcName] = str(record.msg)
+        with contextlib.suppress(Exception):  # An error in a filter would reach SGLang's code.
+            LAST_ERRORS[record.funcName] = str(record.msg)
     return True
 
 
-def _points(backend: str) -> dict[str, hooks.Hook]:
+def _points(backend: str, names: set[str]) -> dict[str, hooks.Hook]:
+    """Return the hooks. names: the full names of the internals that this release has."""
     point = functools.partial(observing, lambda: Rank.here)
     points: dict[str, hooks.Hook] = {
         hooks.CREATE_SENDER: point(after=Rank.sender_created),
@@ -98,15 +100,10 @@ def _points(backend: str) -> dict[str, hooks.Hook]:
         hooks.TAKE_CHUNK: point(after=Rank.took_chunk),
         hooks.RUN_BOOTSTRAP: functools.partial(_run_bootstrap, backend),
     }
-    for alternatives in hooks.WAIT_FOR_WRITE[backend]:
-        name = next(filter(_exists, alternatives), alternatives[0])
-        points[name] = point(before=Rank.writes, after=Rank.wrote, raised=Rank.wrote)
+    for name in hooks.WAIT_FOR_WRITE[backend]:
+        if f"{hooks.PACKAGE}.{name}" in names:
+            points[name] = point(before=Rank.writes, after=Rank.wrote, raised=Rank.write_has_raised)
     return points
-
-
-def _exists(name: str) -> bool:
-    owner, _, member = name.rpartition(".")
-    return hasattr(resolve_name(f"{hooks.PACKAGE}.{owner}"), member)
 
 
 class Rank:
@@ -136,6 +133,7 @@ class Rank:
         for function in REGISTERING:
             if message := LAST_ERRORS.pop(function, None):
                 self.recorder.add(SglangEvents.unregistered, message)
+        _require_own_table(manager)
         table = statuses.observed(manager.request_status, self._status_changes)
         hooks.PATCHES.replace(manager, hooks.STATUS_TABLE, table)
 
@@ -157,7 +155,9 @@ class Rank:
             cause = self._manager.failure_records.get(room) if poll == FAILED else None
             self.recorder.add(SglangEvents.opened, room, poll, id(req), req.rid, bootstrap, cause)
 
-    def looked_up(self, is_known: bool, manager: Any, bootstrap_addr: str) -> None:
+    def looked_up(
+        self, is_known: bool, manager: Any, bootstrap_addr: str, *args: Any, **kwargs: Any
+    ) -> None:
         if not is_known:
             self._failing_lookups.remember(bootstrap_addr, None)
             error = LAST_ERRORS.pop(LOOKING_UP, "")
@@ -169,10 +169,10 @@ class Rank:
 
     def _status_changes(self, room: int, poll: int | None) -> None:
         recorder = self.recorder
-        # A new room is recorded together with its request.
-        if poll == BOOTSTRAPPING:
-            return
         try:
+            # A new room is recorded together with its request.
+            if poll == BOOTSTRAPPING:
+                return
             if poll is None:
                 recorder.add(SglangEvents.cleared, room)
             elif poll == FAILED:
@@ -225,8 +225,11 @@ class Rank:
         if args[-1]:
             self.recorder.add(SglangEvents.posted, threading.get_ident())
 
-    def wrote(self, result: object = None, *args: Any, **kwargs: Any) -> None:
+    def wrote(self, result: object, *args: Any, **kwargs: Any) -> None:
         self.recorder.add(SglangEvents.settled, threading.get_ident(), result in COMPLETE_RESULTS)
+
+    def write_has_raised(self) -> None:
+        self.recorder.add(SglangEvents.settled, threading.get_ident(), False)
 
     def thread_has_raised(self, raised: threading.ExceptHookArgs) -> None:
         frames = [
@@ -238,6 +241,16 @@ class Rank:
             # The error's text is left out, because it could quote a request.
             cause = f"{raised.exc_type.__name__} in {frames[-1].co_name}"
             self.recorder.add(SglangEvents.loop_ended, frames[0].co_name, cause)
+
+
+def _require_own_table(manager: Any) -> None:
+    """Raise EngineChanged unless the status table can be replaced.
+
+    A plain dict is observed through a copy. Whoever kept the original would never see a change.
+    """
+    table = manager.request_status
+    if isinstance(table, dict) and len(gc.get_referrers(table)) > 1:
+        raise EngineChanged("the manager shares its table request_status with another object")
 
 
 def _create_manager(
@@ -281,7 +294,11 @@ def _run_bootstrap(
 
 
 def _engine() -> str:
-    return f"SGLang {import_module('sglang').__version__}"
+    return f"SGLang {_version()}"
+
+
+def _version() -> str:
+    return str(import_module("sglang").__version__)
 
 
 def _server_name(server_args: Any) -> str:

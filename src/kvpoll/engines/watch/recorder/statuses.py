@@ -17,24 +17,27 @@ def observed(table: Any, changed: Changed) -> Any:
     """
     store = type(table).__setitem__
     pop = type(table).pop
+    contains = type(table).__contains__
 
     def observed_store(self: Any, room: object, poll: int) -> None:
         if isinstance(room, int):
             changed(room, poll)
         store(self, room, poll)
 
-    def observed_pop(self: Any, room: object, *default: object) -> object:
-        if isinstance(room, int) and room in self:
-            changed(room, None)
-        return pop(self, room, *default)
+    def observed_pop(self: Any, /, *args: object, **kwargs: object) -> object:
+        if args and isinstance(args[0], int) and contains(self, args[0]):
+            changed(args[0], None)
+        return pop(self, *args, **kwargs)
 
     return with_methods(table, {"__setitem__": observed_store, "pop": observed_pop})
 
 
 def with_methods(table: Any, methods: dict[str, Callable[..., object]]) -> Any:
     """Return the table as an instance of a subclass that has these methods."""
-    subclass = type(type(table).__name__, (type(table),), methods)
+    kind = type(table)
     if isinstance(table, dict):  # The class of a plain dict cannot be changed.
-        return subclass(table)
-    table.__class__ = subclass
+        # Pickle could not find the subclass, so a copy is a plain dict.
+        as_plain = {"__reduce__": lambda self: (dict, (dict(self),))}
+        return type(kind.__name__, (kind,), methods | as_plain)(table)
+    table.__class__ = type(kind.__name__, (kind,), methods)
     return table

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.recorder import vllm_metrics
+from kvpoll.engines.watch.recorder import used_names, vllm_metrics
 from kvpoll.engines.watch.recorder.recorder import NotWatchable, Recorder, observing, setting_up
 from kvpoll.engines.watch.recorder.vllm_blocks import Blocks, Filled, Unloaded
 from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
@@ -56,6 +56,7 @@ Lease = tuple[str, str, str]
 def install() -> None:
     """Hook the creation of a scheduler and of the metrics, once. Any problem is logged."""
     with setting_up(logger):
+        used_names.require(used_names.VLLM, releases.version(), used_names.EVERY_BACKEND)
         scheduler_class = import_module("vllm.v1.core.sched.scheduler").Scheduler
         metrics = import_module("vllm.distributed.kv_transfer.kv_connector.v1.metrics")
         PATCHES.around(metrics.KVConnectorProm, "KVConnectorProm.__init__", _create_metrics)
@@ -74,6 +75,8 @@ def _create_scheduler(original: Callable[..., object], /, *args: Any, **kwargs: 
     result = original(*args, **kwargs)
     with setting_up(logger):
         vllm_metrics.remove_predecessor(args[0].vllm_config)
+        _observed_in(args[0])  # Only then is NixlConnector loaded, with what it inherits.
+        used_names.require(used_names.VLLM, releases.version(), "nixl")
         watcher = Watcher(args[0])
         watcher.recorder.start()
         logger.info("kvpoll watch records this engine in %s", watcher.recorder.files.folder)
@@ -169,11 +172,11 @@ class Watcher:
         self._counts = vllm_metrics.Counts(self._config, header)
         self.recorder.after_flush = self._counts.write
 
-    def suspended(self, _: None) -> None:
+    def suspended(self, *args: Any, **kwargs: Any) -> None:
         # Several copies of a checkpoint may be restored, and they must not share a file.
         self.recorder.close()
 
-    def restored(self, _: None) -> None:
+    def restored(self, *args: Any, **kwargs: Any) -> None:
         self.recorder.close()
         self._create_recorder()
         self.recorder.start()
@@ -192,7 +195,7 @@ class Watcher:
             unchecked=(*UNCHECKED, *self.blocks.unchecked),
         )
 
-    def arrived(self, _: None, request: Any) -> None:
+    def arrived(self, _: None, request: Any, *args: Any, **kwargs: Any) -> None:
         params = request.kv_transfer_params
         if not params or not params.get("remote_block_ids"):
             if request.max_tokens > 1 and _lacks_parameters(request):
@@ -215,7 +218,15 @@ class Watcher:
             # The lease holds one of the two prompts, and decode cannot know which.
             first.misuse = load.misuse = TWO_PROMPTS
 
-    def allocated(self, _: None, request: Any, blocks: Any, num_external_tokens: int) -> None:
+    def allocated(
+        self,
+        _: None,
+        request: Any,
+        blocks: Any,
+        num_external_tokens: int,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
         """vLLM allocates once before the read, and once more for the first step."""
         request_id = request.request_id
         load = self._loads.get(request_id)
@@ -317,7 +328,9 @@ class Watcher:
             has_expired = (have_all_expired or None) if expiries and request_id in old else False
             self.recorder.add(VllmEvents.lease_ended, request_id, has_expired)
 
-    def finished(self, result: tuple[bool, object], request: Any, *args: Any) -> None:
+    def finished(
+        self, result: tuple[bool, object], request: Any, *args: Any, **kwargs: Any
+    ) -> None:
         request_id = request.request_id
         load = self._loads.get(request_id)
         # With the policy "fail", vLLM ends the request first, and then reports its read.
