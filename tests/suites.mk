@@ -30,6 +30,14 @@ identity: $(FULL_STAMP)
 identity-released: $(FULL_STAMP)
 	@$(TOOL) tools.identity.search --ranks 0.9.0 $(ARGS)
 
+## contacts: 200 seeds of first contacts, names and restarts on real endpoints (ARGS="20 --paths shm")
+contacts: $(FULL_STAMP)
+	@$(TOOL) tools.contacts.search $(ARGS)
+
+## contacts-released: 60 of those seeds on 0.10.0, whose faults they must find
+contacts-released: $(FULL_STAMP)
+	@$(TOOL) tools.contacts.search --released $(or $(ARGS),60)
+
 ## differential: compare generated scenarios in the simulator and on real endpoints (SEEDS="0 20", ten minutes)
 # Not run as a script, which every process of every cluster would import again.
 SEEDS ?= 0 20
