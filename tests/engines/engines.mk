@@ -5,7 +5,7 @@
 #   TESTS    the files to run instead of the suite's
 
 # A suite is one call of pytest on its FILES.
-SUITES := test-adapter test-pair test-deployments test-release test-startup test-isolation test-load-formats \
+SUITES := test-adapter test-pair test-deployments test-release test-startup test-isolation test-load-formats test-plugins \
     test-dynamo test-frontends test-day test-watch test-watch-day test-recipes test-doctor test-alone
 OF_AN_ENGINE := $(SUITES) pair-gaps check-newest incidents incidents-rust day combinations sweep watch-sweep fuzz-gate confirm-findings
 RELEASES := $(RELEASE:others=$($(ENGINE).others))
@@ -55,8 +55,9 @@ endif
 test-pair test-frontends test-watch test-recipes incidents incidents-rust sweep watch-sweep: RELEASE = newest
 test-dynamo: RELEASE = $(firstword $($(ENGINE).others))
 confirm-findings fuzz-gate: RELEASE = $(FOUND_IN)
-test-dynamo: WITH = dynamo $(if $(filter vllm,$(ENGINE)),nixl)
+test-dynamo: WITH = dynamo dynamo-image $(if $(filter vllm,$(ENGINE)),nixl)
 test-load-formats: WITH = loaders
+test-plugins: WITH = plugins
 test-deployments test-doctor test-alone test-frontends test-day test-watch-day day combinations: $(ROUTERS)
 test-pair sweep watch-sweep: export PYTHONHASHSEED = 0
 test-recipes: export VLLM_LOGGING_LEVEL = ERROR
@@ -80,7 +81,9 @@ test-release: FILES = $(BOTH)/test_patched_names.py $(RELEASE_FILES)
 test-isolation: FILES = $(OWN)/test_isolation.py
 ## test-load-formats: each way to load the weights
 test-load-formats: FILES = $(BOTH)/test_load_formats.py
-## test-dynamo: behind Dynamo, with the commands of docs/dynamo.md
+## test-plugins: beside the engine's official plugins
+test-plugins: FILES = $(BOTH)/test_known_plugins.py
+## test-dynamo: behind Dynamo, with the commands of docs/dynamo.md and the plugins of its image
 test-dynamo: FILES = $(BOTH)/test_dynamo.py tests/engines/watch/test_under_dynamo.py
 ## test-frontends: behind the Rust frontend
 test-frontends: FILES += tests/engines/frontends

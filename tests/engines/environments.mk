@@ -25,6 +25,12 @@ harmony.packages := openai-harmony==0.0.4
 loaders.packages := runai-model-streamer humanize
 lmcache.packages := lmcache==0.5.7.post1 aiofile caio aiofiles nvtx redis
 pegaflow.packages := pegaflow-llm==0.25.1
+# The engines' official plugins, and those of Dynamo's images. A line that names an engine is only for that one.
+plugins.packages := smg-grpc-servicer==0.19.0
+vllm.plugins.packages := vllm-router==0.2.0 vllm-gguf-plugin==0.0.5 gguf vllm-bnb-plugin==0.0.3 bitsandbytes
+dynamo-image.packages := modelexpress==0.7.0 google-crc32c
+vllm.dynamo-image.packages := vllm-omni==0.31.0rc1 aenum omegaconf prettytable wcwidth
+sglang.dynamo-image.packages := $(plugins.packages)
 
 ENGINE = vllm sglang
 RELEASE = installed
@@ -64,7 +70,7 @@ $(VLLM)/releases/%/.unpacked: tests/tools/install/vllm_release.py | $(VLLM)/.ins
 	@touch $@
 
 $(VLLM)/%/.unpacked: | $(VLLM)/.installed
-	@$(VLLM)/bin/python $(BESIDE) $(@D) $($*.packages)
+	@$(VLLM)/bin/python $(BESIDE) $(@D) $($*.packages) $(vllm.$*.packages)
 	@touch $@
 
 # SGLang has no CPU build, and its declared dependencies include gigabytes of GPU packages. It is installed without
@@ -96,7 +102,7 @@ $(SGLANG)/releases/%/.unpacked: | $(SGLANG)/.installed
 	@touch $@
 
 $(SGLANG)/%/.unpacked: | $(SGLANG)/.installed
-	@$(SGLANG)/bin/python $(BESIDE) $(@D) $($*.packages)
+	@$(SGLANG)/bin/python $(BESIDE) $(@D) $($*.packages) $(sglang.$*.packages)
 	@touch $@
 
 ROUTERS := $(SGLANG)/.deployments

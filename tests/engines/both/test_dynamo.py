@@ -8,6 +8,7 @@ import signal
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,6 +28,7 @@ from kvpoll.harness.servers.server import ServerGroup, prompt, running
 
 SERVED = [prompt(length) for length in (5, 33, 64, 127, 200, 301)]
 INTERRUPTED, LATER = prompt(120, "interrupted"), prompt(150, "later")
+GMS_LOADED = "the stand-in for gms-v1 is loaded"
 LOST_S = 20.0
 """Far below every timeout, with room for a busy machine."""
 
@@ -71,6 +73,17 @@ def wait_until_routed(cluster: Any) -> None:
         ),
         limit_s=90,
     )
+
+
+def test_the_workers_have_loaded_the_plugins_of_dynamos_image(cluster: Any) -> None:
+    log = cluster.decode.log.read_text()
+    assert "Failed to load plugin" not in log
+    if IS_VLLM:
+        installed = entry_points(group="vllm.general_plugins").names
+        assert installed >= {"dynamo_nixl_telemetry", "modelexpress", "vllm_omni_register_models"}
+    else:
+        assert "smg-zmq" in entry_points(group="sglang.srt.plugins").names
+        assert GMS_LOADED in log
 
 
 def test_streamed_responses_are_those_of_a_single_server_and_each_has_a_transfer(

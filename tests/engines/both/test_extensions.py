@@ -3,6 +3,8 @@
 The tests of weight updates serve with that option.
 """
 
+import re
+import shutil
 from importlib.util import find_spec
 
 import pytest
@@ -15,7 +17,7 @@ from support import processes
 from kvpoll.harness.servers.failure import NotStarted
 from kvpoll.harness.servers.server import START_S, Launch, running
 
-REMEDY = 'add "extensions" to the option skip_checks'
+REMEDY = '"skip_checks": ["extensions"]'
 
 if IS_VLLM:
     GROUP, VARIABLE = "vllm.general_plugins", "VLLM_PLUGINS"
@@ -48,6 +50,14 @@ def decode(model, folder, flags=(), variables=None):
     return SGLang("decode", model, folder, flags, {}, launch=launch)
 
 
+@pytest.fixture
+def unloadable(model, tmp_path):
+    """A model whose weights would fail to load, so a refusal must come before that."""
+    folder = shutil.copytree(model, tmp_path / "unloadable")
+    (folder / "model.safetensors").unlink()
+    return folder
+
+
 def refusal(server):
     """The line of its log with which a server exits."""
     with pytest.raises(NotStarted), running(server):
@@ -56,22 +66,24 @@ def refusal(server):
 
 
 @pytest.mark.ci
-def test_one_error_names_each_extension_and_the_setting(model, tmp_path):
+def test_one_error_names_each_extension_and_the_setting(unloadable, tmp_path):
     flags = [word for flag in FLAGS.items() for word in flag]
-    error = refusal(decode(model, tmp_path, flags))
+    error = refusal(decode(unloadable, tmp_path, flags))
     assert [flag for flag in FLAGS if flag in error] == list(FLAGS)
 
 
-def test_a_plugin_counts_only_if_the_engine_loads_it(model, tmp_path, monkeypatch):
+def test_an_unknown_plugin_is_refused_with_a_value_that_leaves_it_out(
+    model, unloadable, tmp_path, monkeypatch
+):
     installed = tmp_path / "site" / "mine-1.0.dist-info"
     installed.mkdir(parents=True)
     (installed / "METADATA").write_text("Name: mine\nVersion: 1.0\n")
-    points = f"[{GROUP}]\nmine = os:getpid\ndynamo_nixl_telemetry = os:getpid\n"
-    (installed / "entry_points.txt").write_text(points)
+    (installed / "entry_points.txt").write_text(f"[{GROUP}]\nmine = os:getpid\n")
     monkeypatch.syspath_prepend(installed.parent)
 
-    assert f"(the plugin mine, which {VARIABLE} can leave out)" in refusal(decode(model, tmp_path))
-    chosen = {VARIABLE: "kvpoll,dynamo_nixl_telemetry"}
+    error = refusal(decode(unloadable, tmp_path))
+    assert "(the plugin mine)" in error
+    chosen = dict(re.findall(rf"set ({VARIABLE})=(\S+)", error))
     with running(decode(model, tmp_path, variables=chosen)) as server:
         assert server.is_ready()
 

@@ -189,9 +189,18 @@ def open_board(
     """Open the readiness board before the schedulers start and report to it. Raises BadInput."""
     if _is_selected():
         _classes()  # This checks the release before any other module of the adapter is imported.
+        _refuse_extensions(server_args)
         if not server_args.node_rank:
             _join_first_node(server_args)
     return original(engine, server_args, *args, **kwargs)
+
+
+def _refuse_extensions(server_args: ServerArgs) -> None:
+    """Raise BadInput now, since a load can take many minutes. Each scheduler checks again."""
+    from kvpoll.engines.sglang import backend, updates
+    from kvpoll.engines.weights import extensions
+
+    extensions.check(backend.read_options(), updates.extensions_of(server_args))
 
 
 def _join_first_node(server_args: ServerArgs) -> None:

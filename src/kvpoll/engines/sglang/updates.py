@@ -16,14 +16,13 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import ContinueGenerationReqInput, FlushCacheReqInput
 from sglang.srt.runtime_context import get_parallel
 
 from kvpoll.engines import identity
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
-from kvpoll.engines.weights import direct_writes, extensions, ranks, stamps, tensors
+from kvpoll.engines.weights import direct_writes, extensions, plugins, ranks, stamps, tensors
 
 if TYPE_CHECKING:
     import torch
@@ -110,15 +109,13 @@ def _take_adapter_tensor(
     return take(adapter, name, tensor, *args, **kwargs)
 
 
-def _extensions_of(server_args: ServerArgs) -> list[str]:
-    """Describe the operator's code that runs in a scheduler."""
-    listed = envs.SGLANG_PLUGINS.get()
-    chosen = [name.strip() for name in listed.split(",")] if listed else None
-    found = extensions.plugins("sglang.srt.plugins", "SGLANG_PLUGINS", chosen)
+def extensions_of(server_args: ServerArgs) -> list[extensions.Extension]:
+    """Return the operator's code that runs in a scheduler."""
+    found = extensions.of_plugins(plugins.of_sglang(), {})
     if server_args.custom_weight_loader:
-        found.append("--custom-weight-loader")
+        found.append(extensions.Extension("--custom-weight-loader"))
     if server_args.forward_hooks:
-        found.append("--forward-hooks")
+        found.append(extensions.Extension("--forward-hooks"))
     return found
 
 
@@ -165,7 +162,7 @@ class Updates:
         self, given: Mapping[str, Any], server_args: ServerArgs, is_resident: Callable[[], bool]
     ) -> None:
         """Look for direct writes if the scheduler has extensions. Raises BadInput by default."""
-        found = _extensions_of(server_args)
+        found = extensions_of(server_args)
         model, loaded = served(is_draft=False)
         if model is not None and found:
             extensions.check(given, found)

@@ -1,4 +1,6 @@
-"""Samples a worker's weights while vLLM loads them, which is before it creates the connector.
+"""Refuses a worker's extensions before vLLM loads the weights, and samples those while it does.
+
+Both are before vLLM creates the connector.
 
 vLLM calls ``register`` in each of its processes, whatever the connector. So this module imports
 little, and changes the loader only in the workers of a server that uses kvpoll.
@@ -16,15 +18,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from kvpoll.engines.containment import logged
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm import releases, transfer_config
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.watch import VARIABLE as WATCH_VARIABLE
-from kvpoll.engines.weights import ranks
+from kvpoll.engines.weights import extensions, plugins, ranks
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
     import torch
     from vllm.config import KVTransferConfig, ModelConfig, VllmConfig
+    from vllm.v1.worker.gpu_worker import Worker
     from vllm.v1.worker.worker_base import WorkerWrapperBase
 
     from kvpoll.engines.weights.tensors import Loaded
@@ -48,16 +51,49 @@ def register() -> None:
 def _init_device(
     call: Callable[..., object], wrapper: WorkerWrapperBase, *args: object, **kwargs: object
 ) -> object:
+    is_used = False
     with logged("preparing the transfer library"):
-        _prepare_library(wrapper.vllm_config.kv_transfer_config)
-    result = call(wrapper, *args, **kwargs)
-    with logged("preparing to watch the weights"):
         transfer = wrapper.vllm_config.kv_transfer_config
-        if transfer and (
+        is_used = bool(transfer) and (
             "kvpoll" in repr(transfer).lower() or f"{__package__}.connector" in sys.modules
-        ):
+        )
+        _prepare_library(transfer)
+    if is_used:
+        _refuse_extensions(wrapper)
+    result = call(wrapper, *args, **kwargs)
+    if is_used:
+        with logged("preparing to watch the weights"):
             _watch_new_models()
     return result
+
+
+def _refuse_extensions(wrapper: WorkerWrapperBase) -> None:
+    """Raise BadInput now, since a load can take many minutes. The connector checks again."""
+    from kvpoll.engines import recipes
+
+    found, members = [], []
+    with logged("looking for extensions"):
+        config = wrapper.vllm_config
+        found = extensions_of(wrapper.worker, config)
+        members = transfer_config.own_members(vars(config.kv_transfer_config)) if found else []
+    for member in members:
+        extensions.check(recipes.of_vllm(transfer_config.options_of(member)).options, found)
+
+
+def extensions_of(worker: Worker, config: VllmConfig) -> list[extensions.Extension]:
+    """Return the operator's code that a worker has from its start."""
+    flags = {"--load-format": str(config.load_config.load_format)}
+    found = extensions.of_plugins(plugins.of_vllm(), flags)
+    if not is_of_vllm(type(worker)):
+        found.append(extensions.Extension(f"--worker-cls {type(worker).__name__}"))
+    if name := config.parallel_config.worker_extension_cls:
+        found.append(extensions.Extension(f"--worker-extension-cls {name}"))
+    return found
+
+
+def is_of_vllm(code: object) -> bool:
+    """Return whether vLLM defines this class or function."""
+    return str(getattr(code, "__module__", "")).startswith("vllm.")
 
 
 def _prepare_library(transfer: KVTransferConfig) -> None:

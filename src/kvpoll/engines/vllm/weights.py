@@ -27,14 +27,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import torch
-from vllm import envs
 from vllm.distributed import parallel_state
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import plugin, releases
 from kvpoll.engines.vllm.patches import AFTER_WRITES, FOLLOWED, PATCHES
-from kvpoll.engines.weights import checkpoints, direct_writes, extensions, stamps, tensors
+from kvpoll.engines.weights import checkpoints, direct_writes, extensions, plugins, stamps, tensors
+from kvpoll.engines.weights.extensions import Extension
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec import file_limits
 from kvpoll.spec.source import BadInput
@@ -116,7 +116,7 @@ class Updates:
                 PATCHES.around(self._worker, f"Worker.{name}", getattr(self, name))
         if self._lora_manager is not None:
             PATCHES.around(self._lora_manager, "WorkerLoRAManager.add_adapter", self._add_adapter)
-        found = _extensions_of(worker, config)
+        found = plugin.extensions_of(worker, config)
         if model is not None and found:
             extensions.check(given, found)
             self.expect_direct_writes()
@@ -146,7 +146,9 @@ class Updates:
             is_filtered = getattr(parallel, "enable_ep_weight_filter", False) and not is_elastic
             if is_filtered and parallel.enable_expert_parallel and model_config.is_moe:
                 loaded.join(parallel_state.get_ep_group())
-        files = model_config.model, model_config.revision, load.download_dir
+        # With a GGUF file, ``model`` has only the configuration, and perhaps other weights.
+        path = model_config.model_weights or model_config.model
+        files = path, model_config.revision, load.download_dir
         return stamps.Weights(given, loaded, files, str(load.load_format), group)
 
     # -- transfers
@@ -355,16 +357,6 @@ class Updates:
         return [self.weights] if self.weights.draft is None else [self.weights, self.weights.draft]
 
 
-def _extensions_of(worker: Worker, config: VllmConfig) -> list[str]:
-    """Describe the operator's code that a worker has from its start."""
-    found = extensions.plugins("vllm.general_plugins", "VLLM_PLUGINS", envs.VLLM_PLUGINS)
-    if not _is_of_vllm(type(worker)):
-        found.append(f"--worker-cls {type(worker).__name__}")
-    if name := config.parallel_config.worker_extension_cls:
-        found.append(f"--worker-extension-cls {name}")
-    return found
-
-
 def _sends_code(
     method: object,
     timeout: float | None = None,
@@ -376,7 +368,7 @@ def _sends_code(
     A method in bytes is a pickled function.
     """
     sent = [method, *args, *(kwargs or {}).values()]
-    has_function = any(callable(each) and not _is_of_vllm(each) for each in sent)
+    has_function = any(callable(each) and not plugin.is_of_vllm(each) for each in sent)
     return has_function or isinstance(method, bytes)
 
 
@@ -384,10 +376,6 @@ def _is_in_operators_process() -> bool:
     """Return whether the engine core is being created in a program, which can reach the model."""
     callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
     return any(type(caller).__name__ == "InprocClient" for caller in callers)
-
-
-def _is_of_vllm(code: object) -> bool:
-    return str(getattr(code, "__module__", "")).startswith("vllm.")
 
 
 def cannot_follow(given: Mapping[str, Any], missing: str) -> None:
@@ -418,10 +406,10 @@ def follow_engine_core(core: EngineCore, given: Mapping[str, Any]) -> None:
     def collective_rpc(
         call: Callable[..., object], method: object, *args: Any, **kwargs: Any
     ) -> object:
-        if method in FOLLOWED or method in WITHOUT_DEVICE:
+        if method in FOLLOWED or method in WITHOUT_DEVICE or plugins.only_reads(method):
             return call(method, *args, **kwargs)
         if _sends_code(method, *args, **kwargs):
-            extensions.check(given, ["a function in collective_rpc or apply_model"])
+            extensions.check(given, [Extension("a function in collective_rpc or apply_model")])
         call_workers("before_rpc")
         try:
             return call(method, *args, **kwargs)
@@ -439,7 +427,7 @@ def follow_engine_core(core: EngineCore, given: Mapping[str, Any]) -> None:
         return call(*args, **kwargs)
 
     if _is_in_operators_process():
-        extensions.check(given, ["a program that runs the engine in its own process"])
+        extensions.check(given, [Extension("a program that runs the engine in its own process")])
         call_workers("expect_direct_writes")
     PATCHES.around(core, "EngineCore.collective_rpc", collective_rpc)
     for name in AFTER_WRITES:

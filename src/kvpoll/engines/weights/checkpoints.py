@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import json
 import os
+import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -105,7 +107,7 @@ def ranges(path: str, revision: str | None = None, cache: str | None = None) -> 
     """
     try:
         if Path(path).is_file():
-            return _by_position(Path(path))
+            return [span for file in _shards(Path(path)) for span in _by_position(file)]
         model = folder(path, revision, cache)
         tensors = sorted(span for file in model.glob("*.safetensors") for span in _by_name(file))
         if tensors:
@@ -114,6 +116,12 @@ def ranges(path: str, revision: str | None = None, cache: str | None = None) -> 
         return [span for file in other_files for span in _by_position(file)]
     except (ImportError, OSError, ValueError):
         return []
+
+
+def _shards(file: Path) -> list[Path]:
+    """Return all files of a split GGUF model, which is named by its first."""
+    split = re.fullmatch(r"(.*)-\d{5}(-of-\d{5}\.gguf)", file.name)
+    return sorted(file.parent.glob(f"{glob.escape(split[1])}-?????{split[2]}")) if split else [file]
 
 
 def head_digest(spans: list[Range]) -> str:

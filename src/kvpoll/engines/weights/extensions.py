@@ -7,41 +7,47 @@ weights. So the operator has to accept that risk.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from importlib.metadata import entry_points
-from typing import Any, Final
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
+from kvpoll.engines.weights import plugins
 from kvpoll.spec.source import BadInput
 
 ACCEPTED_BY: Final = frozenset({"extensions", "weights"})
 """Either of these in the option ``skip_checks`` allows extensions."""
 
-HARMLESS_PLUGINS: Final = ("dynamo_nixl_telemetry", "vllm-router-kv-aware")
-"""Dynamo's only sets environment variables, and vllm-router's reports the layout of the cache."""
+
+class Extension(NamedTuple):
+    """Names an extension. ``omitted_by`` is the setting that keeps the engine from loading it."""
+
+    name: str
+    omitted_by: str = ""
 
 
-def plugins(group: str, variable: str, chosen: Collection[str] | None) -> list[str]:
-    """Describe the plugins that an engine loads, apart from its own and kvpoll's.
-
-    * group: the engine's group of entry points.
-    * variable, chosen: the environment variable that selects plugins, and its names if it is set.
-    """
-    engine = group.partition(".")[0]
-    found = []
-    for point in entry_points(group=group):
-        package = point.module.partition(".")[0]
-        is_known = package in (engine, "kvpoll") or point.name in HARMLESS_PLUGINS
-        is_loaded = chosen is None or point.name in chosen
-        if is_loaded and not is_known:
-            found.append(f"the plugin {point.name}, which {variable} can leave out")
-    return found
+def of_plugins(loader: plugins.Loader, flags: Mapping[str, str]) -> list[Extension]:
+    """Return the extensions among the plugins that an engine loads, with these flags."""
+    suspects = plugins.suspects(loader, flags)
+    unknown = [name for name, setting in suspects.items() if not setting]
+    return [
+        Extension(f"the plugin {name} with {setting}")
+        if setting
+        else Extension(f"the plugin {name}", loader.without(unknown))
+        for name, setting in sorted(suspects.items())
+    ]
 
 
-def check(given: Mapping[str, Any], found: Sequence[str]) -> None:
+def check(given: Mapping[str, Any], found: Sequence[Extension]) -> None:
     """Raise BadInput for these extensions, unless the options allow them."""
-    if found and ACCEPTED_BY.isdisjoint(given.get("skip_checks", ())):
-        raise BadInput(
-            f"kvpoll cannot see every write of the weights by an extension ({'; '.join(found)}). "
-            'To allow it, add "extensions" to the option skip_checks on this server. If it writes '
-            "parameters directly, also follow the steps in docs/weights.md"
-        )
+    skipped = given.get("skip_checks", ())
+    if not found or not ACCEPTED_BY.isdisjoint(skipped):
+        return
+    names = "; ".join(extension.name for extension in found)
+    text = f"kvpoll cannot see every write of the weights by an extension ({names}). "
+    if setting := next((each.omitted_by for each in found if each.omitted_by), ""):
+        text += f"To leave out the unknown plugins, set {setting} on this server. "
+    raise BadInput(
+        f"{text}To allow extensions, give this server the option "
+        f'"skip_checks": {json.dumps([*skipped, "extensions"])}. '
+        "If one writes parameters directly, also follow the steps in docs/weights.md"
+    )

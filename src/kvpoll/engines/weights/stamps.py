@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from kvpoll.engines.weights.direct_writes import Probe
     from kvpoll.engines.weights.tensors import Loaded
 
-NOT_FROM_FILES: Final = ("remote", "remote_instance", "modelexpress", "tensorizer")
+NOT_FROM_FILES: Final = ("remote", "remote_instance", "modelexpress", "mx", "tensorizer")
 """The load formats with which an engine's weights need not be those of its model's folder."""
 
 ADAPTER_KEYS: Final = ("lora_alpha", "use_rslora", "alpha_pattern")

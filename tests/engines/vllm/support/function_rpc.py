@@ -4,6 +4,7 @@ The arguments are the model and the checks to skip. It prints the outcome of eac
 """
 
 import sys
+from importlib.util import find_spec
 
 from tools.weights_cost import start
 
@@ -22,6 +23,10 @@ def main(model, *skipped):
         "keyword": lambda: engine.collective_rpc("apply_model", kwargs={"fn": id}),
         "vLLM's own method": lambda: engine.collective_rpc("get_model_inspection"),
     }
+    if find_spec("vllm_router") and find_spec("vllm_router.worker_kv_layout"):
+        from vllm_router.worker_kv_layout.mooncake import _worker_lookup_layout
+
+        calls["vllm-router"] = lambda: engine.collective_rpc(_worker_lookup_layout)
     for way, call in calls.items():
         try:
             call()
