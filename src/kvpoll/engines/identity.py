@@ -34,8 +34,8 @@ LENGTH_SCALED_ROPE: Final = re.compile(r"'(longrope|su|dynamic)'")
 MATH_KEY: Final = re.compile(
     r"window|layer_types|chunk_size|_eps|scal|multiplier|softcap|hidden_act|qk_norm|per_tok"
 )
-"""The keys of a Hugging Face configuration that have a trait of their own, which is all that a peer
-of release 0.9.0 compares besides RoPE. ``configuration`` covers the others.
+"""The keys of a Hugging Face configuration that share the trait "model configuration". RoPE has
+another, and ``configuration`` covers the rest. Moving a key would make equal peers of 0.10 differ.
 """
 
 DIGEST_BYTES: Final = 32

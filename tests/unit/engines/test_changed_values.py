@@ -14,7 +14,7 @@ pytest.importorskip("torch")
 
 import torch
 from support import processes
-from support.release_source import unpacked
+from support.release_source import LAST_COMMIT, unpacked
 from unit.engines.test_weight_updates import (
     NEW,
     OLD,
@@ -87,6 +87,15 @@ def test_one_changed_value_is_noticed_in_the_files(name: str, file: str, tmp_pat
     embedded = [identity.Weights({}, each) for each in (base, copy, other)]
     assert problem(embedded[0], embedded[1]) == ""
     assert "load the same weights" in problem(embedded[0], embedded[2])
+
+
+def test_every_file_of_a_split_gguf_model_counts(tmp_path: Path) -> None:
+    def digest(name: str, last: bytes) -> str:
+        for number, data in enumerate((b"first" * 999, last * 999), 1):
+            (tmp_path / f"{name}-0000{number}-of-00002.gguf").write_bytes(data)
+        return identity.weights_digest(str(tmp_path / f"{name}-00001-of-00002.gguf"))
+
+    assert digest("base", b"a") == digest("copy[1]", b"a") != digest("tuned", b"b")
 
 
 def test_an_update_from_tensors_matches_the_files_that_have_them(tmp_path: Path) -> None:
@@ -303,20 +312,18 @@ def problems(own, theirs):
 if __name__ == "__main__":
     arguments, config, equal, different = pickle.load(open(sys.argv[1], "rb"))
     own = servers(*arguments)
-    traits = tuple(identity.identify({}, config, 4096, arguments[1]))
+    traits = tuple(identity.identify({}, config, 4096))
     found = identity.__file__, stamps(own), problems(own, equal), problems(own, different), traits
     pickle.dump(found, open(sys.argv[1], "wb"))
 """
 """Runs on either release. As a program, it is the older peer."""
 
 
-def test_a_peer_of_0_9_0_is_served_in_either_role_unless_it_differs(tmp_path: Path) -> None:
+def test_the_last_release_is_served_in_either_role_unless_it_differs(tmp_path: Path) -> None:
     def layout(described: Any) -> Layout:
-        return Layout(
-            (0,), 4, 16, 1, 8, weights=described[0], traits=described[1], stamped=identity.STAMPED
-        )
+        return Layout((0,), 4, 16, 1, 8, traits=described, stamped=identity.STAMPED)
 
-    unpacked("508f5cee", tmp_path)
+    unpacked(LAST_COMMIT, tmp_path)
     today: dict[str, Any] = {"__name__": "today"}
     exec(SERVER, today)
     arguments = BASE, save(tmp_path / "base", BASE), BASE | NEW
@@ -336,9 +343,8 @@ def test_a_peer_of_0_9_0_is_served_in_either_role_unless_it_differs(tmp_path: Pa
     assert Path(source).resolve().is_relative_to(tmp_path.resolve())
     assert served == today["problems"](equal, stamps) == dict.fromkeys(equal)
     assert all(today["problems"](different, stamps).values())
-    # The older decode serves weights that it has not seen.
-    assert [name for name, found in refused.items() if not found] == ["unseen"]
+    assert all(refused.values())
     older = layout(described)
-    for changed, is_served in (({}, True), ({"rms_norm_eps": 1e-6}, False)):
-        own = layout(("", identity.identify({}, config | changed, 4096)))
-        assert (mismatch(older, own) is None) == (mismatch(own, older) is None) == is_served
+    for changed in ({}, {"rms_norm_eps": 1e-6}, {"norm_topk_prob": False}):
+        own = layout(identity.identify({}, config | changed, 4096))
+        assert (mismatch(older, own) is None) == (mismatch(own, older) is None) == (not changed)

@@ -52,10 +52,7 @@ def _post(
     if reply.status != 200:
         return f"the bootstrap server {bootstrap} answered {reply.status}"
     if reply.body.prefill_http_port is None:
-        return (
-            "prefill has not registered its port: it is a Dynamo worker, "
-            "or its kvpoll needs an upgrade"
-        )
+        return "prefill has not registered its port, because it is a Dynamo worker"
     api = parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)
     dp = payload.get("routed_dp_rank")
     try:

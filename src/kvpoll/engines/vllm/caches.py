@@ -53,7 +53,7 @@ INDEXER: Final = "format of the index (indexer_kv_dtype in --attention-config)"
 
 GROUP_BY_HEADS: Final = "group_by_heads"
 """The option that separates layers with different numbers of KV heads even where a rank has one
-head of each. It is off by default, because a peer of 0.9.0 has them in one group unless it is set.
+head of each. It is off by default, because a peer of 0.10 has them in one group unless it is set.
 """
 
 _Order = Literal["HND", "NHD"]
@@ -281,7 +281,7 @@ class Caches:
     def _names(
         self, by_shape: Mapping[_GroupKey, Collection[str]], numbers: Mapping[str, int]
     ) -> dict[_GroupKey, str]:
-        """Name the layout's groups, in the order that a peer without names expects.
+        """Name the layout's groups, in the order of their first layers.
 
         A draft model does not change the target's names. A model's only group has no name.
         """

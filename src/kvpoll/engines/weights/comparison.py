@@ -53,9 +53,9 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     * corners: ``corners.digest`` at the start.
     * is_updated: the weights may have changed since the start.
 
-    All those cover only samples. The others cover every value, and a peer of 0.9.0 lacks them:
+    All those cover only samples. The others cover every value:
 
-    * files: ``checkpoints.full_digest``; b"" if a tensor is unknown, and None in a stamp of 0.9.0.
+    * files: ``checkpoints.full_digest``; b"" if a tensor is unknown.
     * checksums: ``digests.checksum_of`` each part, joined.
     * parameters: ``parameters.digest``, until an update.
     * adapter_checksum: see ``stamps.Adapter``.
@@ -77,7 +77,7 @@ class Description(msgspec.Struct, frozen=True, array_like=True):
     prompt: bytes = b""
     corners: bytes = b""
     is_updated: bool = False
-    files: bytes | None = None
+    files: bytes = b""
     checksums: bytes = b""
     parameters: bytes = b""
     adapter_checksum: bytes = b""
@@ -173,9 +173,8 @@ def _compare_models(prefill: Description, decode: Description) -> Comparison:
         result = Comparison(_stored_problem(prefill, decode))
     if result.problem is None:
         return result
-    has_checksums = _have_checksums(prefill, decode)
     names = ", ".join(
-        f"{role} has {_name(side, has_parts, has_checksums)}"
+        f"{role} has {_name(side, has_parts)}"
         for role, side in (("prefill", prefill), ("decode", decode))
     )
     return result._replace(problem=f"{DIFFERS}: {names}; {result.problem}")
@@ -185,18 +184,14 @@ def _have_versions(prefill: Description, decode: Description) -> bool:
     return bool(prefill.version and decode.version)
 
 
-def _have_checksums(prefill: Description, decode: Description) -> bool:
-    return prefill.files is not None and decode.files is not None
-
-
-def _name(side: Description, has_parts: bool, has_checksums: bool) -> str:
+def _name(side: Description, has_parts: bool) -> str:
     """Name one server's weights in a message, by the digest that was compared."""
     if not has_parts:
-        digest = (side.files or b"").hex() if has_checksums else side.stored
+        digest = side.files.hex()
     elif UNKNOWN not in split_parts(side.parts):
-        digest = short_digest(side.parts + (side.checksums if has_checksums else b"")).hex()
+        digest = short_digest(side.parts + side.checksums).hex()
     elif side.corners and not side.is_updated:
-        digest = short_digest(side.corners + (side.parameters if has_checksums else b"")).hex()
+        digest = short_digest(side.corners + side.parameters).hex()
     else:
         digest = ""
     version = f" (version {side.version})" if side.version else ""
@@ -242,16 +237,12 @@ def _compare_parts(prefill: Description, decode: Description) -> Comparison:
 
 
 def _have_same_files(prefill: Description, decode: Description) -> bool:
-    if _have_checksums(prefill, decode):
-        return bool(prefill.files) and prefill.files == decode.files
-    return bool(prefill.stored) and prefill.stored == decode.stored
+    return bool(prefill.files) and prefill.files == decode.files
 
 
 def _equality_of_tensors(prefill: Description, decode: Description) -> dict[str, bool]:
     """Return whether the loaded tensors are equal, for each part of which that is known."""
     by_samples = _equality_of_samples(prefill.parts, decode.parts)
-    if not _have_checksums(prefill, decode):
-        return by_samples
     by_checksums = _equality_of_checksums(prefill.checksums, decode.checksums)
     is_equal = {part: by_checksums[part] for part in by_samples if part in by_checksums}
     # If one side has seen every tensor, equal forms show that the other has too.
@@ -265,8 +256,6 @@ def _equality_of_tensors(prefill: Description, decode: Description) -> dict[str,
 def _equality_of_parameters(prefill: Description, decode: Description) -> dict[str, bool]:
     """Return whether the first parameters are equal, for each part of which that is known."""
     by_corners = _equality_of_samples(prefill.corners, decode.corners)
-    if not _have_checksums(prefill, decode):
-        return by_corners
     if _have_same_files(prefill, decode):
         # The checksums can still differ, as when only one server has the image encoder.
         return _differences(by_corners)
@@ -323,7 +312,7 @@ def _adapter_digests(prefill: Description, decode: Description) -> tuple[str | N
     on_prefill, on_decode = prefill.stored_adapter, decode.stored_adapter
     if prefill.adapter and decode.adapter:
         on_prefill, on_decode = prefill.adapter.hex(), decode.adapter.hex()
-    if not on_prefill or on_prefill != on_decode or not _have_checksums(prefill, decode):
+    if not on_prefill or on_prefill != on_decode:
         return on_prefill, on_decode
     if bool(prefill.adapter) != bool(decode.adapter):  # Only one checksum is that of the files.
         return "", ""
