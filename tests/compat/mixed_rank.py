@@ -49,7 +49,8 @@ def lose(loss: str) -> list[str]:
 
     def decode(frame: Any) -> Any:
         envelope, messages = wire.decode(frame)
-        names = [type(each).__name__ for each in messages]
+        # A NumberedMetadata counts as Metadata, and a StatusWithReceipt as Status.
+        names = [kind.__name__ for each in messages for kind in type(each).__mro__]
         if name not in lost and (name in names or name != loss):
             lost.extend(names)
             raise wire.MalformedMessage("malformed", "lost on the way")

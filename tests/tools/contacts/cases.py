@@ -104,7 +104,11 @@ class Round(NamedTuple):
 
 
 class Case(NamedTuple):
-    """hosts: where each prefill rank listens. The last restart has no successor."""
+    """Two engines, and their rounds. The last restart has no successor.
+
+    * hosts: where each prefill rank listens.
+    * moves: each successor of prefill listens on other hosts, and so has other own names.
+    """
 
     is_mla: bool
     prefill: Shape
@@ -112,6 +116,12 @@ class Case(NamedTuple):
     hosts: tuple[str, ...]
     rounds: tuple[Round, ...]
     heartbeat_s: float
+    moves: bool
+
+    def after_restart(self) -> Case:
+        """Return the case as prefill's successor sees it."""
+        hosts = tuple(HOSTS[HOSTS.index(host) - 1] for host in self.hosts)
+        return self._replace(hosts=hosts) if self.moves else self
 
 
 def case_of(seed: int) -> Case:
@@ -136,6 +146,7 @@ def case_of(seed: int) -> Case:
             for number in range(count)
         ),
         heartbeat_s=rng.choice(HEARTBEATS_S),
+        moves=rng.random() < 0.3,
     )
 
 

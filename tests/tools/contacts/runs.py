@@ -139,6 +139,8 @@ class Run(ExitStack):
             kept = self._lasting(lambda: other.call("kept_for_peers") + other.call("troubles"))
             if kept:
                 return Problem(f"{other_side} keeps a {restart.side} that is gone", str(kept))
+        if restart.side == "prefill":
+            self._case = self._case.after_restart()
         if not is_last:
             self._start(restart.side, ports if restart.keeps_ports else None)
         return None

@@ -82,8 +82,8 @@ def main(arguments: Sequence[str]) -> int:
         return _run_on_release(arguments)
 
     paths = _paths(given.paths)
-    if any(PATHS[name].needs == "gpu" for name in paths):
-        child.PRELOAD.append("torch")
+    if any(PATHS[name].needs in ("libraries", "gpu") for name in paths):
+        child.PRELOAD.append("torch")  # NIXL imports it, which would take seconds at each restart.
     seeds = range(given.first_seed, given.first_seed + given.count)
     kinds = search(seeds, paths, given.out, RELEASED_LIMIT_S if given.released else LIMIT_S)
     print(
