@@ -25,7 +25,7 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.memory import PROBE
 from kvpoll.runtime.hosting.probes import LIMIT_S as WRITE_LIMIT_S
 from kvpoll.runtime.hosting.probes import PROBE_ROOM
-from kvpoll.runtime.hosting.releases import UNREPORTED, refusal
+from kvpoll.runtime.hosting.releases import prefill_refusal
 from kvpoll.runtime.system.addresses import (
     Address,
     advertised,
@@ -166,13 +166,9 @@ class PeerCheck:
     def _compare_versions(self) -> str:
         for rank in self._ranks:
             problem = wire.version_problem(str(rank.rank_name), rank.wire_version)
+            problem = problem or prefill_refusal(tuple(rank.features or ()))
             if problem is not None:
                 raise Failed(problem)
-        if any(rank.wire_version is None for rank in self._ranks):
-            raise Skipped(
-                "prefill or its bootstrap server is too old to state it; "
-                f"this is version {wire.VERSION}, so upgrade them"
-            )
         return f"{wire.VERSION} on both sides"
 
     def _connect(self) -> str:
@@ -201,7 +197,6 @@ class PeerCheck:
         self._plane = ControlPlane(
             name, next_epoch(), self._host, advertise=self._advertised, secret=secret
         )
-        self._releases: set[str] = set()
         self._silent = {rank.rank_name: rank for rank in self._ranks}
         for rank in self._ranks:
             self._send(rank, wire.Ping(0))
@@ -230,10 +225,9 @@ class PeerCheck:
                 f"or has a wire version other than {wire.VERSION}"
             )
         self._transport = self._probe(self._ranks[0], b"", STEP_LIMIT_S)
-        for each in self._releases or [UNREPORTED]:
-            if problem := refusal("prefill", each):
-                raise Failed(problem)
-        release = ", ".join(self._releases)
+        features = {feature for rank in self._ranks for feature in rank.features or ()}
+        runs = sorted(feature for feature in features if feature.startswith(wire.RUNS))
+        release = ", ".join(feature.removeprefix(wire.RUNS) for feature in runs)
         return (
             f"every rank reaches {self._advertised}; prefill runs kvpoll {release}, "
             f"this is {RELEASE}"
@@ -242,7 +236,7 @@ class PeerCheck:
     def _receive_pattern(self) -> str:
         name = self._transport
         if name is None:
-            raise Skipped("prefill has not named its transport; upgrade it")
+            raise Skipped(f"prefill has not named its transport in {STEP_LIMIT_S:g} s; try again")
         if name not in transports.installed_names():
             raise Skipped(f"prefill uses the transport {name}; install its package here too")
         if not transports.properties_of(name).moves_host_memory:
@@ -290,12 +284,9 @@ class PeerCheck:
         return result.transport
 
     def _take_hint(self, envelope: wire.Envelope, message: wire.Message) -> Any:
-        """The hint in a message. A ``Hello`` is recorded instead."""
+        """The answer to a probe, if this message has one."""
         hint = wire.hint_in(message) if isinstance(message, wire.Command) else None
-        if isinstance(hint, wire.Hello):
-            self._releases.add(hint.release)
-            return None
-        return hint
+        return hint if isinstance(hint, wire.ProbeResult) else None
 
     def _send(self, rank: Endpoint, message: wire.Message) -> None:
         self._plane.send(_endpoint(rank), OwnName(str(rank.rank_name)), None, message)

@@ -3,14 +3,14 @@
 import json
 
 import pytest
+from msgspec.structs import replace
 from support.endpoint_stage import LIMIT_S, SOON, Stage
 
 import kvpoll
 from kvpoll.cli import main
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.api import endpoint
-from kvpoll.runtime.control.messages import VERSION, Hello, as_command
-from kvpoll.runtime.hosting import probes
+from kvpoll.runtime.control.messages import RUNS, VERSION
 from kvpoll.runtime.hosting.lookups import rank_info
 
 
@@ -62,11 +62,17 @@ def test_another_wire_version(capsys, monkeypatch):
         )
 
 
-@pytest.mark.parametrize(("release", "is_refused"), [("0.9.0", True), ("0.10.0", False)])
+@pytest.mark.parametrize(("release", "is_refused"), [("0.9 or older", True), ("0.10.0", False)])
 def test_the_doctor_fails_for_a_prefill_that_decode_would_refuse(
     capsys, monkeypatch, release, is_refused
 ):
-    monkeypatch.setattr(probes, "HELLO", as_command(Hello(release)))
+    def of_that_release(*given, **named):
+        info = rank_info(*given, **named)
+        others = [feature for feature in info.features if not feature.startswith(RUNS)]
+        registered = [] if is_refused else [RUNS + release]  # 0.9 registers none.
+        return replace(info, features=(*others, *registered))
+
+    monkeypatch.setattr(endpoint, "rank_info", of_that_release)
     with Stage(transport="tcp") as stage:
         failed, note = doctor(capsys, stage)
     assert (failed is not None) == note.startswith(f"prefill runs kvpoll {release}") == is_refused
