@@ -88,6 +88,10 @@ DRAINING: Final = "endpoint_draining"
 AMBIGUOUS: Final = "room_ambiguous"
 """The cause of a request whose KV may be another request's, if it has no digest to check that."""
 
+FENCE_BEGUN: Final = "generation_opened"
+FENCE_ENDED: Final = "generation_closed"
+"""A decode rank traces these marks when it fences the pages of its failed requests."""
+
 FAILING_PEER: Final = "failing_peer:"
 """A decode rank traces this mark, followed by a prefill engine, with each failure while its health
 report names that engine.
@@ -97,7 +101,7 @@ MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success",
     "Status Failed", "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus",
     "Step", "Agreed", "Heartbeat", "HeartbeatAck", "Release", "WriteRequest", "WriteGrant", "Ping",
-    "Missed",
+    "Missed", "Switch", "SwitchAck",
 )  # fmt: skip
 """Traces give the control messages these names."""
 

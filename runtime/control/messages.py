@@ -36,9 +36,12 @@ from kvpoll.statemachine.mapping import Sizes
 
 VERSION: Final = 5
 RUNS: Final = "release="
+SWITCHES: Final = "switches"
 
-FEATURES: Final = (RUNS + RELEASE, "gives_receipts")
-"""A prefill rank registers its release. A decode of 0.10.0 also requires the second feature."""
+FEATURES: Final = (RUNS + RELEASE, SWITCHES, "gives_receipts")
+"""A prefill rank registers its release, and that it takes a ``Switch``. A decode of 0.10.0 requires
+the last feature.
+"""
 
 _OURS: Final = b"KVP" + bytes([VERSION])
 
@@ -272,6 +275,23 @@ class WriteGrant(_OfRoom, frozen=True):
     owner: Incarnation
 
 
+class Switch(_OfRoom, frozen=True):
+    """Hint, decode to prefill: write the rest through this generation, which ``descriptor``
+    reaches. The other fields are as in ``Metadata``.
+    """
+
+    owner: Incarnation
+    generation: Count
+    descriptor: bytes
+    layout: bytes
+
+
+class SwitchAck(_OfRoom, frozen=True):
+    """Hint, prefill to decode: the answer to a ``Switch``."""
+
+    generation: Count
+
+
 class Closed(_Array, frozen=True):
     """Hint, decode to prefill: the generations of the sender's transport below this one
     are closed.
@@ -324,6 +344,8 @@ Hint = (
     | Leaving
     | WriteRequest
     | WriteGrant
+    | Switch
+    | SwitchAck
     | Closed
     | Probe
     | ProbeResult

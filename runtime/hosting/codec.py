@@ -32,6 +32,8 @@ from kvpoll.statemachine.ranks.messages import (
     Metadata,
     Receipt,
     Status,
+    Switch,
+    SwitchAck,
     WriteGrant,
     WriteRequest,
 )
@@ -55,6 +57,8 @@ OfRank = (
     | wire.KeepAliveAck
     | wire.WriteRequest
     | wire.WriteGrant
+    | wire.Switch
+    | wire.SwitchAck
     | wire.Leaving
     | wire.Goodbye
 )
@@ -153,11 +157,16 @@ class Codec:
         if isinstance(message, Goodbye):
             return wire.Goodbye("closed")
         # The other messages are newer than the wire version, so they travel in a command.
+        if isinstance(message, Switch):
+            memory = self._shortened(peer, self._invite(peer, message.sender, message))
+            return wire.as_command(
+                wire.Switch(message.addressed, message.sender, message.generation, *memory)
+            )
         return wire.as_command(self._hint(message))
 
     def _hint(
         self,
-        message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | Leaving,
+        message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | SwitchAck | Leaving,
     ) -> wire.Hint:
         match message:
             case KeepAlive():
@@ -170,6 +179,8 @@ class Codec:
                 return wire.WriteRequest(message.addressed, message.sender)
             case WriteGrant():
                 return wire.WriteGrant(message.addressed, message.sender)
+            case SwitchAck():
+                return wire.SwitchAck(message.addressed, message.generation)
             case Leaving():
                 return wire.Leaving(message.addressed)
 
@@ -178,15 +189,13 @@ class Codec:
     ) -> wire.Metadata:
         """Encode decode's pages, and give the peer access to them."""
         pages = pack_pages(destination.pages)
-        descriptor = self._invite(peer, destination)
-        if self._checks_writes and destination.pages:
-            self._accept(destination)
+        descriptor = b""  # A rank that writes nothing needs no access.
+        if destination.pages:
+            descriptor = self._invite(peer, destination.incarnation, destination)
+            if self._checks_writes:
+                self._accept(destination)
 
-        layout = self._encoded_layout
-        if self._sends_digests:
-            instance = (peer.own_name, peer.epoch)
-            descriptor = self._descriptors.shorten(instance, descriptor)
-            layout = self._layouts.shorten(instance, layout)
+        descriptor, layout = self._shortened(peer, descriptor)
         row = -1 if destination.row is None else destination.row
         owner = destination.incarnation
         fields = (addressed, destination.bit, destination.siblings, owner, pages, row)
@@ -203,6 +212,14 @@ class Codec:
         wire_type = wire.AskingMetadata if destination.asks_first else wire.Metadata
         return wire_type(*fields, descriptor, layout)
 
+    def _shortened(self, peer: PeerInstance, descriptor: bytes) -> tuple[bytes, bytes]:
+        """Return a descriptor and this rank's layout, each as a digest if the peer has it."""
+        if not self._sends_digests:
+            return descriptor, self._encoded_layout
+        instance = (peer.own_name, peer.epoch)
+        layout = self._layouts.shorten(instance, self._encoded_layout)
+        return self._descriptors.shorten(instance, descriptor), layout
+
     def _accept(self, destination: Destination) -> None:
         """Let the transport fill a room's pages and its aux row, for the ranks that are invited.
 
@@ -213,15 +230,12 @@ class Codec:
         if entry is not None and entry.incarnation == own:
             self._transport.accept(own, Published(self._layout, destination.pages, entry.row))
 
-    def _invite(self, peer: PeerInstance, destination: Destination) -> bytes:
+    def _invite(self, peer: PeerInstance, own: Incarnation, way: Destination | Switch) -> bytes:
         """Let a prefill rank reach this one's transport. Returns the descriptor that it needs."""
-        if not destination.pages:  # A rank that writes nothing needs no access.
-            return b""
-        own = destination.incarnation
-        if destination.is_read and self._can.reads is not None:
-            return self._can.reads.invite_offers(peer.own_name, own, destination.generation)
+        if way.is_read and self._can.reads is not None:
+            return self._can.reads.invite_offers(peer.own_name, own, way.generation)
         if self._can.fence is not None:
-            return self._can.fence.invite(peer.own_name, own, destination.generation)
+            return self._can.fence.invite(peer.own_name, own, way.generation)
         return self._transport.invite(peer.own_name, own)
 
     def send_in_full(self, node: OwnName, epoch: int) -> None:
@@ -240,8 +254,11 @@ class Codec:
         self._layouts.forget(instance)
 
     def restore(
-        self, envelope: Envelope, message: wire.Metadata, report_loss: Callable[[Envelope], None]
-    ) -> wire.Metadata | None:
+        self,
+        envelope: Envelope,
+        message: wire.Metadata | wire.Switch,
+        report_loss: Callable[[Envelope], None],
+    ) -> wire.Metadata | wire.Switch | None:
         """Return the message with its digests replaced by their values, or None if one is unknown.
 
         Only the first of a series of such messages is reported as lost.
@@ -327,6 +344,12 @@ class Codec:
                 return WriteGrant(
                     addressed=addressed, node=node, sender=_sender(message.owner, epoch)
                 )
+            case wire.Switch():
+                sender = _sender(message.owner, epoch)
+                memory = Reach(message.descriptor, message.layout, envelope.node, epoch)
+                return Switch(addressed, node, sender, message.generation, memory)
+            case wire.SwitchAck():
+                return SwitchAck(addressed, node, message.generation)
             case wire.Leaving():
                 return Leaving(addressed=addressed, node=node, sender_epoch=epoch)
 

@@ -61,6 +61,7 @@ from kvpoll.statemachine.ranks.messages import (
     Inquiry,
     Message,
     Metadata,
+    Switch,
     trace_name,
 )
 from kvpoll.statemachine.ranks.rank import Rank
@@ -316,6 +317,11 @@ class Host:
     def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to the instance of a rank whose epoch it is addressed to."""
         peer = self.rank.peers.find(to, message.addressed.epoch)
+        if type(message) is Switch and (
+            peer is None or peer in self._unanswered or wire.SWITCHES not in peer.features
+        ):
+            # The rank asks again. A prefill of 0.10 would drop the descriptor, and later miss it.
+            return
         if peer is not None and peer in self._unanswered:
             self._unanswered.send(peer, message)
         else:
@@ -444,6 +450,8 @@ class Host:
             message = self._codec.restore(envelope, message, self._report_loss)
             if message is not None and peer is not None and not self._gate.may_take(peer, message):
                 return
+        elif kind is wire.Switch:
+            message = self._codec.restore(envelope, message, self._report_loss)
         elif len(names) > 1 or kind is wire.AbortAck:
             sender, message = self._codec.as_routed(names, sender, message)
         if message is not None:

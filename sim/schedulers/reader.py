@@ -79,7 +79,7 @@ class ReadRunner:
     def close(self, generation: int) -> tuple[Read, ...]:
         """Begin a fence. Returns the reads that it will end."""
         self.table.close(generation)
-        reads = tuple(read for read in self.running if read.generation == generation)
+        reads = tuple(read for read in self.running if read.generation <= generation)
         for read in reads:
             self.failed(read, FENCED)
         return reads

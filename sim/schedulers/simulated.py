@@ -16,7 +16,7 @@ from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import write_guard
 from kvpoll.statemachine.ranks.host import Path, PeerInstance, Plan
-from kvpoll.statemachine.ranks.messages import AnyMessage, Destination, Metadata
+from kvpoll.statemachine.ranks.messages import AnyMessage, Destination, Metadata, Switch
 from kvpoll.statemachine.roles import Machines
 
 GENERATION_S: Final = 0.2
@@ -126,14 +126,15 @@ class Simulated(EngineHost, ABC):
 
     def invite_offers(self, message: AnyMessage) -> None:
         """Take offers for the pages that this outgoing message publishes for reading, if any."""
-        if not isinstance(message, Metadata):
+        if isinstance(message, Switch):
+            target: Switch | Destination = message
+        elif isinstance(message, Metadata) and message.destination and message.destination.pages:
+            target = message.destination
+        else:
             return
-        target = message.destination
-        if target is None or not target.is_read or not target.pages:
-            return
-        reader = self.reader_of(target.node)
+        reader = self.reader_of(target.node) if target.is_read else None
         if reader is not None:
-            reader.table.invite(target.incarnation, target.generation)
+            reader.table.invite(message.sender, target.generation)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
         reader = self.reader_of(node)

@@ -74,6 +74,7 @@ STORED_NAMES: Final[dict[Function, str]] = {
     Finder._ask_again: "_ask_again",
     Finder._ask_topology: "_ask_topology",
     Finder._go_on: "_go_on",
+    Generations._ask_all: "_ask_all",
     Generations._opened: "_opened",
     Receiver._check_device: "_check_device",
     Receiver._fence: "_fence",

@@ -123,7 +123,7 @@ class Cluster:
         self.server_of(engine).request(node, route, detail, repeat, reply)
 
     def refuse(self, node: str, own: Incarnation) -> None:
-        self.transport.refused.add((node, own))
+        self.transport.refuse(node, own)
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         self._engine_of[node].watch_peer(node, peer)

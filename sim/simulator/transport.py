@@ -7,7 +7,7 @@ lands late, when its pages may belong to another request. A failed write may sti
 settles only later. Over a transport that cannot confirm it (``Topology.settles_writes``), one that
 was cut off settles only when its target has fenced it. Where the writer can destroy its own agent
 (``Topology.drops_writes``), such a write is dropped if it has not settled by then: it reads no
-more, and may still land.
+more, and may still land. A fence also ends the writes that are merely late.
 
 Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Decode's
 ``ReadRunner`` takes and answers it. A read that lands after prefill has settled its offer, or has
@@ -21,7 +21,7 @@ from typing import NamedTuple, Protocol
 
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.schedulers.reader import Answer, Read, ReadRunner, offer_name
-from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
+from kvpoll.sim.schedulers.simulated import GENERATION_S, generation_key, is_fenced, is_refused
 from kvpoll.sim.schedulers.worker import Worker, prompt_digest
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Pair, WriteLanded, WritePosted, WriteSettled, covers, engine_of
@@ -406,6 +406,31 @@ class Transport:
     def drop(self, write: Write) -> None:
         """Report a failed write as dropped, because the writer has destroyed its agent."""
         self.settle_failed(write, "dropped")
+
+    def refuse(self, node: str, own: Incarnation) -> None:
+        """Let no more bytes land for a room of a decode rank, or for a ``generation_key``."""
+        world = self.world
+        self.refused.add((node, own))
+        # An order names the end of each write itself.
+        if own.room or not world.RUNS_FREELY:
+            return
+        for write in self._unsettled.values():
+            target = write.destination
+            is_meant = generation_key(target.node, target.epoch, target.generation) == (node, own)
+            if is_meant and not target.is_read and write.serial not in self._failed:
+                world.after(world.profile.number("heartbeat_interval_s"), self._end_fenced, write)
+
+    def _end_fenced(self, write: Write) -> None:
+        """Fail a write that was still running, once a heartbeat reports its generation closed."""
+        if write.serial not in self._unsettled or write.serial in self._failed:
+            return
+        world = self.world
+        if world.is_silent(write.source.node, write.destination.node):
+            world.after(world.profile.number("heartbeat_interval_s"), self._end_fenced, write)
+        elif self._is_cut(write):
+            self._struck.pop(write.serial, None)
+            self._in_flight.pop(write.serial, None)
+            self.fail(write, settle_s=0.0, is_confirmed=False)
 
     def await_fence(self, write: Write) -> None:
         """Settle an unconfirmed write once a heartbeat reports its generation as closed."""

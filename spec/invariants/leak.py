@@ -21,6 +21,7 @@ from kvpoll.spec.invariants.monitor import (
 )
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import FENCE_BEGUN, FENCE_ENDED
 
 CROSSING_S: Final = 0.1
 """Longest time in which the router's cancellation may cross prefill's answer."""
@@ -42,7 +43,8 @@ class _Holding:
     admitted_t: when it was admitted, if the run has a clock.
     is_committed: decode has its KV, so a fence can no longer cut it off.
     may_need_fence: a write has failed or prefill is lost, so bytes may still be under way.
-    was_fence_blocked: at the last check, an older request kept decode from fencing.
+    was_fence_blocked: at the last check or since, an older request kept decode from fencing.
+    fencing: the decode ranks that have begun a fence since the request failed, and not ended it.
     """
 
     __slots__ = (
@@ -50,6 +52,7 @@ class _Holding:
         "decode",
         "due",
         "failed_in_lookup",
+        "fencing",
         "holders",
         "is_committed",
         "is_hindered",
@@ -68,6 +71,7 @@ class _Holding:
         self.is_committed = False
         self.may_need_fence = False
         self.was_fence_blocked = False
+        self.fencing: tuple[str, ...] = ()
         self.decode = event.decode
         self.ranks = (*event.prefill, *event.decode)
         self.keeps = event.decode
@@ -101,7 +105,9 @@ class QuiesceZero(PatientMonitor):
     about it is lost, or if the request ends between prefill's answer and its arrival at decode.
 
     After a failed write or the loss of prefill, decode may need a fence, which must not cut off the
-    older requests that wait for KV on the same rank. The clock starts again after their transfers.
+    older requests on the same rank. The clock starts again while one of them has a write running,
+    or a rank that cannot answer. One that only waits is no excuse, since it may be waiting for
+    these pages. Nor is the request's own write, while decode is fencing it.
 
     A write counts for the request whose pages it fills, and for the one whose pages it reads.
     Without attempt numbers these can be two requests with one room.
@@ -114,6 +120,8 @@ class QuiesceZero(PatientMonitor):
         self._writes: dict[int, tuple[tuple[Pair, ...], str]] = {}
         # by prefill rank, the request that holds each page
         self._owners: dict[str, dict[int, Pair]] = {}
+        # the requests whose pages a decode rank has begun to fence
+        self._fencing: dict[Pair, _Holding] = {}
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._tally.count(event.pair)
@@ -127,8 +135,32 @@ class QuiesceZero(PatientMonitor):
         for pair, holding in self._holdings.items():
             was_hindered = holding.is_hindered
             holding.is_hindered = self.is_hindered(holding.needs)
-            if was_hindered and not holding.is_hindered and holding.due is not None:
-                self._restart_clock(t, pair, holding)
+            if was_hindered and not holding.is_hindered:
+                self._note_obstacle(holding)
+                if holding.due is not None:
+                    self._restart_clock(t, pair, holding)
+
+    def on_marked(self, event: trace.Marked) -> None:
+        if event.mark == FENCE_ENDED:  # It does not stop a writer that has mapped the pages.
+            for holding in self._fencing.values():
+                holding.fencing = tuple(node for node in holding.fencing if node != event.node)
+        if event.mark != FENCE_BEGUN or not self.bounds.has_clock:
+            return
+        for pair, holding in self._holdings.items():
+            has_failed = holding.due is not None and not holding.keeps
+            if has_failed and event.node in holding.holders and event.node not in holding.fencing:
+                holding.fencing += (event.node,)
+                holding.may_need_fence = True
+                self._fencing[pair] = holding
+                self._restart_clock(event.t, pair, holding)
+
+    def _note_obstacle(self, other: _Holding) -> None:
+        """Record that a request had a write running or could not answer, until just now."""
+        for pair, holding in list(self._fencing.items()):
+            if self._holdings.get(pair) is not holding:
+                del self._fencing[pair]
+            elif self._may_block(other, holding):
+                holding.was_fence_blocked = True
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -221,6 +253,8 @@ class QuiesceZero(PatientMonitor):
         for pair in pairs:
             if holding := self._holdings.get(pair):
                 holding.writes -= 1
+                if self._fencing:
+                    self._note_obstacle(holding)
                 if not event.ok and self.bounds.has_clock:
                     holding.may_need_fence = True
                 if holding.due is not None:
@@ -273,7 +307,9 @@ class QuiesceZero(PatientMonitor):
         if holding is None or holding.due != deadline:
             return
         late = sorted(holding.holders.difference(holding.keeps))
-        if holding.writes or holding.is_hindered:
+        if holding.writes and not holding.is_hindered and set(late) & set(holding.fencing):
+            late = [node for node in late if node in holding.fencing]
+        elif holding.writes or holding.is_hindered:
             if late:
                 self._tally.relax("write_unsettled" if holding.writes else "hindered", pair)
             return
@@ -299,22 +335,27 @@ class QuiesceZero(PatientMonitor):
         """Return whether an older request has lately kept decode from fencing these pages."""
         if t > holding.since + self.bounds.limit_s:
             return False
-        ranks = holding.holders.intersection(holding.decode)
-        if ranks != holding.holders:
+        if not holding.writes and not holding.holders.issubset(holding.decode):
             return False
-        # Decode first waits for an acknowledgement, and admits further requests meanwhile.
-        cutoff_t = holding.since + self.bounds.stall_s
-        transferring = (
-            other
-            for other in self._holdings.values()
-            if other.due is None and not other.is_committed
-        )
         is_blocked = any(
-            other.admitted_t <= cutoff_t and other.holders & ranks for other in transferring
+            (other.writes or other.is_hindered) and self._may_block(other, holding)
+            for other in self._holdings.values()
         )
         was_blocked = holding.was_fence_blocked
         holding.was_fence_blocked = is_blocked
         return is_blocked or was_blocked
+
+    def _may_block(self, other: _Holding, holding: _Holding) -> bool:
+        """Return whether a fence of a request's pages could cut this other request off."""
+        # Decode first waits for an acknowledgement, and admits further requests meanwhile.
+        is_older = other.admitted_t <= holding.since + self.bounds.stall_s
+        ranks = holding.holders.intersection(holding.decode)
+        return (
+            is_older
+            and other.due is None
+            and not other.is_committed
+            and bool(other.holders & ranks)
+        )
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
         left = [upkeep.Entries(name, entries) for name, entries in event.tables if entries]

@@ -67,9 +67,10 @@ class Reads(Generic[Read]):
         self._closed_below = 0
 
     def invite(self, own: Incarnation, generation: int) -> None:
-        """Take offers for a room that has been published with this generation."""
+        """Take offers for a room, and read the further ones through this generation."""
         if own not in self.rooms:  # repeated metadata must not make the room forget its reads
             self.rooms[own] = _Room(generation)
+        self.rooms[own].generation = max(self.rooms[own].generation, generation)
 
     def refusal(self, own: Incarnation) -> str | None:
         """Return why an offer for this room would be refused now, or None."""

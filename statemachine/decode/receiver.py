@@ -42,6 +42,7 @@ from kvpoll.statemachine.ranks.messages import (
     Metadata,
     Publication,
     Status,
+    SwitchAck,
     ToDecode,
     WriteGrant,
     WriteRequest,
@@ -109,7 +110,7 @@ class Receiver(Rank):
         guard = host.write_guard if self._fences else ""
         self.generations: Generations | None = None
         if guard == "generations":
-            self.generations = Generations(self, self._generation_closed)
+            self.generations = Generations(self, self._generation_closed, self._awaited_writers)
         self.ungranted: set[Incarnation] | None = set() if guard else None
 
     def kept(self) -> dict[str, int]:
@@ -332,6 +333,8 @@ class Receiver(Rank):
             self.receive_ack(own, message)
         elif isinstance(message, WriteRequest):
             self.receive_write_request(own, message)
+        elif isinstance(message, SwitchAck) and self.generations is not None:
+            self.generations.note_switch(own, message)
         elif isinstance(message, Leaving):
             self.rerouted(message.node)
         elif isinstance(message, Goodbye):
@@ -609,6 +612,12 @@ class Receiver(Rank):
         room = self.rooms.get(own.room)
         is_draining = room is not None and room.incarnation == own and room.local.lease in UNPROVEN
         return room if is_draining and not self.stopped else None
+
+    def _awaited_writers(self, own: Incarnation) -> list[PeerRank]:
+        """Return the prefill ranks of a live room that have KV for it, and have not succeeded."""
+        arrived = self.rooms[own.room].local.arrived
+        routes = self._routes_of(own)
+        return [route for route in routes if not route.dummy and not arrived >> route.bit & 1]
 
     def _generation_closed(self, own: Incarnation) -> None:
         """Count the ranks that used the generation as fenced. One that maps the memory is not."""

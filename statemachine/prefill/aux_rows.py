@@ -180,6 +180,18 @@ class AuxRows:
             del self.waiting[user]
         return write
 
+    def count_waiting(self, own: Incarnation) -> int:
+        """Count the writes of a request that wait for a row."""
+        return sum(len(queue.get((user, own), ())) for user, queue in self.waiting.items())
+
+    def redirect(self, own: Incarnation, destination: Destination) -> None:
+        """Replace a decode rank's destination in the writes of a request that wait for a row."""
+        user = _user(destination)
+        writes = self.waiting.get(user, OrderedDict()).get((user, own), [])
+        for index, write in enumerate(writes):
+            if write.destination.node == destination.node:
+                writes[index] = write._replace(destination=destination)
+
     def cancel(self, own: Incarnation) -> None:
         """Cancel a failed request's writes that still wait for a row."""
         for user in list(self.waiting):

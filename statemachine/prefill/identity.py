@@ -14,7 +14,14 @@ from kvpoll.statemachine.prefill.attempts import Attempts
 from kvpoll.statemachine.prefill.backlog import needs_quota
 from kvpoll.statemachine.prefill.epoch_check import epoch_conflict
 from kvpoll.statemachine.ranks.host import Listing
-from kvpoll.statemachine.ranks.messages import Abort, Destination, KeepAlive, Metadata, WriteGrant
+from kvpoll.statemachine.ranks.messages import (
+    Abort,
+    Destination,
+    KeepAlive,
+    Metadata,
+    Switch,
+    WriteGrant,
+)
 
 
 class Identity:
@@ -77,10 +84,20 @@ class Identity:
         entry = self.rank.entries.get(own.pair)
         if entry is None or entry.incarnation != own:
             return None
-        for destination in self.decodes.of(own):
-            if destination.node == message.node and destination.incarnation == message.sender:
-                return own
-        return None
+        return own if self._has_published(own, message) else None
+
+    def of_switch(self, message: Switch) -> Incarnation | None:
+        """Identify a switch, which is only about pages that its sender has published here."""
+        room = self.rank.rooms.get(message.addressed.room)
+        if room is None or message.addressed.epoch != self.rank.epoch:
+            return None
+        return room.incarnation if self._has_published(room.incarnation, message) else None
+
+    def _has_published(self, own: Incarnation, message: WriteGrant | Switch) -> bool:
+        return any(
+            destination.node == message.node and destination.incarnation == message.sender
+            for destination in self.decodes.of(own)
+        )
 
     def _refusal(self, message: Metadata) -> str | None:
         """Return why pages must not be paired with any request, or None."""

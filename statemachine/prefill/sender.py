@@ -3,7 +3,7 @@
 Its parts have one job each: ``identity`` and ``attempts`` (which request a message is about),
 ``inbox`` (what it does to that request), ``decode_ranks`` (the answers), ``chunks`` and
 ``aux_rows`` (writes), ``receipts`` (what they wrote), ``waiters`` (the queue of a lost decode),
-``registration``, ``endings`` and ``drain``.
+``switches`` (the way around a fence), ``registration``, ``endings`` and ``drain``.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from kvpoll.statemachine.prefill.endings import PrefillEndings
 from kvpoll.statemachine.prefill.identity import Identity
 from kvpoll.statemachine.prefill.inbox import Inbox
 from kvpoll.statemachine.prefill.registration import Placement, Registrar
+from kvpoll.statemachine.prefill.switches import Switches
 from kvpoll.statemachine.prefill.waiters import LostWaiters
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, unique_index
@@ -38,6 +39,7 @@ from kvpoll.statemachine.ranks.messages import (
     KeepAliveAck,
     Leaving,
     Metadata,
+    Switch,
     ToPrefill,
     WriteGrant,
 )
@@ -69,6 +71,7 @@ class Sender(Rank):
         self.lost_waiters = LostWaiters(self.attempts)
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
+        self.switches = Switches(self, self.decodes, self.rows)
         self.departure: Drain | None = None
         self.is_server_down = False
         self._stops_writes = decisions.stops_writes(host.profile)
@@ -84,7 +87,7 @@ class Sender(Rank):
             "room_numbers": self.numbers.size + len(numbers),
             "endings": len(self.endings.states),
             "destinations": len(self.decodes.destinations.keys() | self.decodes.receipts.written),
-            "askers": len(self.decodes.askers),
+            "askers": len(self.decodes.askers) + len(self.switches.unanswered),
             "waiters": len(self.decodes.waiters) + len(self.attempts.unread.rooms),
             "early": self.inbox.backlog.early_count + len(self.attempts.failovers.waiting),
             "announced": len(self.inbox.backlog.announced),
@@ -262,6 +265,8 @@ class Sender(Rank):
             return self.identity.of_abort(message)
         if isinstance(message, WriteGrant):
             return self.identity.of_grant(message)
+        if isinstance(message, Switch):
+            return self.identity.of_switch(message)
         return None
 
     def apply(self, own: Incarnation, message: AnyMessage) -> None:
@@ -273,12 +278,16 @@ class Sender(Rank):
             self.inbox.receive_abort(own, message)
         elif isinstance(message, WriteGrant):
             self.chunks.receive_write_grant(own, message)
+        elif isinstance(message, Switch):
+            self.switches.receive(own, message)
         elif isinstance(message, Goodbye):
             self.receive_goodbye(message)
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
         """Take the host's report on a write."""
         self.chunks.write_ended(incarnation, outcome)
+        if incarnation in self.switches.unanswered:
+            self.switches.answer_if_idle(incarnation)
 
     def keep_alive(self, entry: Entry) -> None:
         """Renew the timeout of a request that has made progress since the last check.

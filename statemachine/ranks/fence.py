@@ -5,8 +5,11 @@ There are three ways. ``protection`` chooses one for each prefill instance, and 
 time:
 
 * *Generations.* Every write goes through the generation of the transport that its room was
-  published with. The rank opens a new generation for new requests, and closes the old one once all
-  its rooms have ended. That is the fence.
+  published with. The rank opens a new generation, and closes the old one. That is the fence. In
+  between, it asks prefill to *switch* each live room to the new one. So the fence waits only for
+  writes that are running, and never for a request, which may itself be waiting for the pages that
+  the fence frees. A room belongs to the new generation from the question on, so that only the next
+  fence covers it. The answer proves nothing: it just keeps this fence from failing a request.
 * *Reads.* A writer that has mapped the memory cannot be fenced, so prefill only offers its pages,
   and decode reads them. Prefill may withdraw an offer and reuse the pages at once. A late read then
   fetches wrong bytes, which is harmless: decode commits only on Status Success, and prefill sends
@@ -23,12 +26,13 @@ that it has ended (``Dropped``).
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final, Literal
+from collections.abc import Callable, Iterable
+from typing import Final, Literal, Protocol
 
 from kvpoll.spec.bounded import put_newest
-from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.spec.vocabulary import FENCE_BEGUN, FENCE_ENDED, Incarnation
 from kvpoll.statemachine.ranks.host import Path
+from kvpoll.statemachine.ranks.messages import Switch, SwitchAck
 from kvpoll.statemachine.ranks.rank import Rank
 
 Protection = Literal["generations", "reads", "grants", ""]
@@ -57,25 +61,46 @@ def protection(guard: str, path: Path) -> Protection:
     return "grants" if guard else ""
 
 
+class Route(Protocol):
+    """Declares what a fence needs to know of a room's prefill rank (``finder.PeerRank``)."""
+
+    @property
+    def node(self) -> str: ...
+    @property
+    def bit(self) -> int: ...
+    @property
+    def protection(self) -> Protection: ...
+    def addressed(self, own: Incarnation) -> Incarnation: ...
+
+
 class Generations:
     """Opens and closes the generations of one decode rank.
 
     At most two are open: ``oldest``, and ``current`` for new requests.
 
-    exposed: the generation of each room whose pages may be written.
+    exposed: the newest generation through which each room's pages may be written.
     has_failed: the host's last attempt to open or close a generation has failed.
     on_fenced: is called with each room whose generation has been closed.
+    writers: returns the prefill ranks from which a live room still expects KV.
     quarantined: the exposed rooms that need a fence.
+    switching: the live rooms that keep the old generation open, each with the mask of the writers
+        that have switched.
     """
 
-    def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
+    def __init__(
+        self,
+        rank: Rank,
+        on_fenced: Callable[[Incarnation], None],
+        writers: Callable[[Incarnation], Iterable[Route]],
+    ) -> None:
         self.rank = rank
         self.on_fenced = on_fenced
+        self.writers = writers
         self.oldest = 0
         self.current = 0
         self.exposed: dict[Incarnation, int] = {}
         self.quarantined: set[Incarnation] = set()
-        self._live: set[Incarnation] = set()  # the rooms of the old generation that have not failed
+        self.switching: dict[Incarnation, int] = {}
         self.is_changing = False
         self.has_failed = False
 
@@ -83,6 +108,7 @@ class Generations:
         """Order the rooms, so that the explorer sees equal tables as equal."""
         if len(self.exposed) > 1:
             self.exposed = dict(sorted(self.exposed.items()))
+            self.switching = dict(sorted(self.switching.items()))
 
     @property
     def will_free_pages(self) -> bool:
@@ -96,14 +122,15 @@ class Generations:
     def withdraw(self, own: Incarnation) -> None:
         """Record that nothing is written to a room any more."""
         self.quarantined.discard(own)
-        self._live.discard(own)
+        self.switching.pop(own, None)
         generation = self.exposed.pop(own, None)
-        if generation == self.oldest and self.oldest != self.current:
+        # An attempt that has failed is not repeated for every request of the new generation.
+        if self.oldest != self.current and (generation == self.oldest or not self.has_failed):
             self.advance()
 
     def note_failure(self, own: Incarnation) -> None:
         """Record that a request has failed, so it no longer keeps its generation open."""
-        self._live.discard(own)
+        self.switching.pop(own, None)
 
     def replace(self) -> None:
         """Replace the current generation, because it cannot use a link that works again.
@@ -120,21 +147,60 @@ class Generations:
         if self.oldest == self.current and (is_stale or self.quarantined):
             self.is_changing = True
             rank.host.open_generation(rank.node, self.current + 1, self._opened)
-        elif self.oldest != self.current and not self._live:
+        elif self.oldest != self.current and not self.switching:
             self.is_changing = True
             rank.host.close_generation(rank.node, rank.epoch, self.oldest, self._closed)
 
     def _opened(self, is_done: bool) -> None:
         if is_done:
             self.current += 1
-            self._live = {
-                own for own in self.exposed if self.rank.rooms[own.room].local.poll != "Failed"
+            self.rank.host.mark(self.rank.node, FENCE_BEGUN)
+            rooms = self.rank.rooms
+            self.switching = {
+                own: 0 for own in self.exposed if rooms[own.room].local.poll != "Failed"
             }
+            if self._ask_all():
+                # A question or its answer can be lost, or arrive before prefill takes the pages.
+                interval_s = self.rank.host.profile.number("heartbeat_interval_s")
+                self.rank.timers.repeat(interval_s, self._ask_all)
         self._changed(is_done)
+
+    def _ask_all(self) -> bool:
+        """Ask every writer that has not switched yet. Returns whether there may be any."""
+        if not self.rank.stopped:
+            self.rank.timers.spread(self._ask, list(self.switching))
+        return bool(self.switching)
+
+    def _ask(self, own: Incarnation) -> None:
+        if own not in self.switching:
+            return
+        self.exposed[own] = self.current
+        rank = self.rank
+        for route in self._unswitched(own):
+            is_read = route.protection == "reads"
+            switch = Switch(route.addressed(own), rank.node, own, self.current, is_read=is_read)
+            rank.host.send(rank.node, route.node, switch)
+        self._close_if_switched(own)
+
+    def note_switch(self, own: Incarnation, message: SwitchAck) -> None:
+        """Record that a prefill rank no longer needs the old generation for a room."""
+        if own in self.switching and message.generation == self.current:
+            for route in self._unswitched(own):
+                if route.node == message.node:
+                    self.switching[own] |= 1 << route.bit
+            self._close_if_switched(own)
+
+    def _unswitched(self, own: Incarnation) -> list[Route]:
+        return [route for route in self.writers(own) if not self.switching[own] >> route.bit & 1]
+
+    def _close_if_switched(self, own: Incarnation) -> None:
+        if own in self.switching and not self._unswitched(own):
+            del self.switching[own]
+            self.advance()
 
     def _closed(self, is_done: bool) -> None:
         if is_done and not self.rank.stopped:
-            self.rank.host.mark(self.rank.node, "generation_closed")
+            self.rank.host.mark(self.rank.node, FENCE_ENDED)
             fenced = [own for own, generation in self.exposed.items() if generation == self.oldest]
             self.oldest += 1
             self.rank.timers.spread(self._fence, fenced)

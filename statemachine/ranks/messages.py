@@ -185,6 +185,28 @@ class WriteGrant(NamedTuple):
     sender: Incarnation
 
 
+class Switch(NamedTuple):
+    """Decode to prefill, before a fence: write the rest of this request through a new generation.
+
+    The last three fields are as in ``Destination``.
+    """
+
+    addressed: Incarnation
+    node: str
+    sender: Incarnation
+    generation: int
+    memory: Any = None
+    is_read: bool = False
+
+
+class SwitchAck(NamedTuple):
+    """Prefill to decode: this request needs no generation below this one any more."""
+
+    addressed: Incarnation
+    node: str
+    generation: int
+
+
 class Leaving(NamedTuple):
     """Prefill to decode: it only finishes the requests that it has. The room is 0."""
 
@@ -204,10 +226,10 @@ class Goodbye(NamedTuple):
 Inquiry = Metadata | Abort | KeepAlive
 """Prefill answers these messages."""
 
-Answer = Status | AbortAck | KeepAliveAck | WriteRequest
+Answer = Status | AbortAck | KeepAliveAck | WriteRequest | SwitchAck
 """Prefill sends these messages about a room."""
 
-ToPrefill = Inquiry | WriteGrant | Goodbye
+ToPrefill = Inquiry | WriteGrant | Switch | Goodbye
 ToDecode = Answer | Leaving | Goodbye
 Message = ToPrefill | ToDecode
 

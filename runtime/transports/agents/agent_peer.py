@@ -55,7 +55,8 @@ TEST_ATTEMPTS: Final = 3
 FRESH_AFTER_S: Final = 5.0
 """Time after which an unanswered test moves to a new connection; twice as long at first.
 
-On the old connection, the pauses between TCP's retries would grow to minutes.
+On the old connection, the pauses between TCP's retries would grow to minutes. A part of a failed
+write gives its connection up after the same time (``_may_block_others``).
 """
 
 LOST_AFTER_S: Final = 60.0
@@ -348,6 +349,7 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
             self.open_tests += 1
         try:
             library_ticket = agent.start(self.body, part, is_read, is_test)
+            blocks_since_s = clock.wall_s()
             while not agent.landed(library_ticket):
                 silent_s = clock.wall_s() - max(ticket.begun_s, self._heard_s)
                 if silent_s > LOST_AFTER_S:
@@ -359,6 +361,10 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
                         f"{self._owner} has not answered, "
                         "and other writes wait for the end of this agent"
                     )
+                if not (has_failed and self._may_block_others()):
+                    blocks_since_s = clock.wall_s()
+                elif min(silent_s, clock.wall_s() - blocks_since_s) > FRESH_AFTER_S:
+                    raise Broken(f"{self._owner} runs, and its connection moves nothing")
                 yield
         except Exception as error:
             renewal = self.transport.renewal
@@ -376,6 +382,15 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
             self._heard_s = self._answered_s
             self._adapt_part_size(part, self._answered_s - ticket.begun_s)
             self.on_progress()
+
+    def _may_block_others(self) -> bool:
+        """Return whether only failed writes use the connection, and its owner runs.
+
+        Such a connection, if it stays silent, would hold up every later write. That to a paused
+        owner is kept: its parts will settle, whereas broken ones need a fence.
+        """
+        is_in_use = any(ticket.write and ticket.write.is_pending for ticket in self._tickets)
+        return not is_in_use and self._owner_check is not None and self._owner_check.is_running()
 
     def _disconnect(self, ticket: Ticket) -> None:
         """Drop a part's connection, unless the failure of another part has already replaced it."""

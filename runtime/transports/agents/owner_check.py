@@ -53,6 +53,11 @@ class OwnerCheck:
         if clock.wall_s() > self._asked_s + REPEAT_S:
             self._ask()
 
+    def is_running(self) -> bool:
+        """Return whether the owner has answered lately. The caller has to keep asking."""
+        self.refresh()
+        return self._liveness.alive_s(*self._instance) > clock.wall_s() - RECENT_S
+
     def wait(self, age_max_s: float) -> Iterator[None]:
         """Yield until the owner is known to have run at most so long before this call."""
         polled_s = clock.wall_s()

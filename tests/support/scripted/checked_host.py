@@ -232,6 +232,10 @@ class CheckedHost:
                 )
             case messages.WriteGrant():
                 return self._is_live(message.sender) and message.sender.pair in rank.held
+            case messages.Switch():
+                fence = rank.generations
+                is_covered = fence.exposed[message.sender] == message.generation > fence.oldest
+                return is_covered and self._is_live(message.sender)
             case messages.Leaving() | messages.Goodbye():
                 return rank.is_draining
         return isinstance(message, messages.AbortAck) or not rank.stopped

@@ -301,5 +301,7 @@ def _generations(rank) -> Problems:
     overdue = {own for own in fence.exposed if states[own].lease == "Quarantined"}
     yield from _equal("rooms that need a fence", fence.quarantined, overdue)
     in_old = {own for own, generation in fence.exposed.items() if generation < fence.current}
-    live_in_old = {own for own in in_old if not states[own].cause}
-    yield from _equal("rooms that keep a generation open", fence._live, live_in_old)
+    live = {own for own in fence.exposed if not states[own].cause}
+    may_wait = live if fence.oldest < fence.current else set()
+    yield from _never("rooms keep a generation open in vain", fence.switching.keys() - may_wait)
+    yield from _never("a fence would cut off live rooms", (live & in_old) - fence.switching.keys())

@@ -7,6 +7,7 @@ import pytest
 from support.fleet import Fleet
 from support.host_engine import LAYOUT
 from support.host_soak import until
+from support.markers import in_ci
 
 pytestmark = pytest.mark.engines
 
@@ -74,3 +75,29 @@ def test_only_the_connections_to_the_sick_decode_are_ended(family):
             limit_s=ENDED_WITHIN_S,
         )
         assert data_connections(prefill, healthy) == before
+
+
+@pytest.mark.parametrize("fence", in_ci([None, False], None), ids=["fence", "no fence"])
+def test_a_connection_that_stays_stuck_delays_only_its_own_request(fence):
+    """New connections work, as after a cut that has left the old one in TCP's long pauses."""
+    options = {} if fence is None else {"fence": fence}
+    with Fleet("nixl", options=options, LIMIT_S=1.0) as fleet:
+        prefill = fleet.add("prefill", variables={FAMILY: "inet"})
+        decode = fleet.add("decode", prefill, {FAMILY: "inet"})
+        fleet.serve(prefill, decode)
+        ports = ", ".join(each.rpartition(":")[2] for each in data_connections(prefill, decode))
+        decode.drop(f"tcp sport {{ {ports} }} {LARGE_PACKETS}")
+
+        # Prefill gets this request only when it has its pages back, as if its cache were full.
+        waiting = {next(fleet.rooms): PAGES}
+        decode.call("admit", waiting)
+        assert fleet.finish(decode, fleet.admit(prefill, decode, 1, PAGES)) == {"transfer_error": 1}
+        prefill.call("set_limits", {"LIMIT_S": 30.0})
+        until(lambda: not prefill.call("account")["held"], "prefill's pages", limit_s=30)
+        if fence is None:
+            until(lambda: decode.call("account")["held"] == PAGES, "decode's pages", limit_s=30)
+
+        prefill.call("admit", waiting)
+        assert fleet.finish(decode, list(waiting)) == {"ok": 1}
+        fleet.serve(prefill, decode, 3, PAGES)
+        assert decode.has_dropped()

@@ -32,3 +32,9 @@ def copy_package(release: str, folder: Path) -> None:
     # Today's simulator asks which rows of defects have fired. The search adds no defects.
     with (package / "statemachine" / "roles.py").open("a", encoding="utf-8") as roles:
         roles.write("\n\nMachines.fired = frozenset()\n")
+    # It also knows a message that these ranks never send, and the call that repeats it.
+    ranks = package / "statemachine" / "ranks"
+    with (ranks / "messages.py").open("a", encoding="utf-8") as messages:
+        messages.write("\n\nclass Switch: ...\n")
+    with (ranks / "fence.py").open("a", encoding="utf-8") as fence:
+        fence.write("\n\nGenerations._ask_all = lambda self: False\n")

@@ -122,6 +122,14 @@ at_s = 0.5
     "a read ends before prefill's failure is known": (
         ONE + _late_write(late_s=0.5) + LATE_READS + SLOW_PREFILL
     ),
+    "a stuck write holds the pages that another request needs": """
+[topology]
+transport = "nixl"
+[timing]
+hostile_s = 90
+"""
+    + _two_requests(decode_pages=16)
+    + _late_write(late_s=80),
     "a grant is lost": ONE + _loss("D0", "WriteGrant") + """
 [topology]
 transport = "unfenced"

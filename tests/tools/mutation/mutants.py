@@ -46,6 +46,7 @@ from kvpoll.statemachine.prefill.drain import Drain
 from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.attempt_numbers import AttemptNumbers
+from kvpoll.statemachine.ranks.fence import Generations
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.rank import Rank
@@ -461,6 +462,13 @@ MUTANTS: Final = [
         scenario="writes fail",
         target=Target(AuxRows, "ended"),
         replacement=bugs.keep_failed_rows,
+    ),
+    Mutant(
+        invariant="R1",
+        description="a fence waits for a request that waits for the fence",
+        scenario="a stuck write holds the pages that another request needs",
+        target=Target(Generations, "_ask"),
+        replacement=bugs.do_nothing,
     ),
     Mutant(
         invariant="L4",

@@ -550,10 +550,13 @@ def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(
 
 
 @pytest.mark.parametrize("lacking", ["prefill", "decode"])
-def test_a_peer_without_stamps_is_served_only_without_the_check(lacking: str) -> None:
+def test_only_a_decode_without_stamps_is_served_and_only_without_the_check(lacking: str) -> None:
     with Stage(prefill=layout(lacking != "prefill"), decode=layout(lacking != "decode")) as stage:
         found = []
         for own in (start(OLD), start(OLD, {"skip_checks": ["weights"]})):
             sides = (None, own) if lacking == "prefill" else (own, None)
             found.append(transferred(stage, *sides))
-    assert f"the layout of {lacking} has no stamped" in found[0] and found[1] == ""
+    if lacking == "prefill":
+        assert all("the layout of decode has stamped" in cause for cause in found)
+    else:
+        assert "the layout of decode has no stamped" in found[0] and found[1] == ""

@@ -118,6 +118,8 @@ WOULD_BE_VALID = {
         lambda of: messages.KeepAlive(of.addressed, of.node, of.sender, has_published=True),
     ],
     messages.WriteGrant: [lambda of: messages.WriteGrant(of.addressed, of.node, of.sender)],
+    messages.Switch: [lambda of: messages.Switch(of.addressed, of.node, of.sender, generation=1)],
+    messages.SwitchAck: [lambda of: messages.SwitchAck(of.addressed, of.node, generation=1)],
     messages.Status: [success, failure],
     messages.AbortAck: [lambda of: messages.AbortAck(of.addressed, of.bit, of.node, of.epoch)],
     messages.KeepAliveAck: [lambda of: messages.KeepAliveAck(of.addressed, of.node)],

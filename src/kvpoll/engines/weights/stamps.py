@@ -311,8 +311,8 @@ class Stamper(ABC):
     def problem(self, stamp: bytes | None, adapter: Adapter | str | None = None) -> str | None:
         """Return why decode must not use KV with this stamp now, as a failure cause, or None."""
         own = self._current(adapter)
-        if stamp is None:
-            return f"layout_mismatch: {lacks_stamps('prefill')}" if own.is_checked else None
+        if stamp is None:  # A stamped decode would have refused such a prefill.
+            return f"layout_mismatch: {lacks_stamps('decode')}" if own.is_checked else None
         comparison = compare(stamp, own)
         if comparison.uncompared:
             self.on_uncompared(comparison.uncompared)
