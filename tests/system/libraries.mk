@@ -44,7 +44,7 @@ test-gpu:
 # The CUDA builds of NIXL and Mooncake run on a mock driver. The emulator above it needs SGLang's CPU build of torch.
 WITH_CPU_TORCH := $(SGLANG)/bin/python
 MOCK_CUDA := $(SGLANG)/cuda-libraries
-MOCK_RELEASES := nixl==1.6.0 nixl-cu12==1.6.0 mooncake-transfer-engine-cuda13==0.3.14
+MOCK_RELEASES := nixl==1.6.0 nixl-cu12==1.6.0 mooncake-transfer-engine-cuda13==0.3.15
 MOCK_SOURCE := tests/support/emulated_cuda/driver
 MOCK_LIBRARY = $(CC) -O1 -g -Wall -shared -fPIC -pthread -Wl,-soname,$(1) -o $(MOCK_CUDA)/$(1)
 
@@ -55,7 +55,7 @@ $(MOCK_CUDA)/.unpacked: tests/system/libraries.mk | $(SGLANG)/.installed
 	@$(WITH_CPU_TORCH) $(BESIDE) $(@D) $(MOCK_RELEASES)
 	@touch $@
 
-# A test selects one of these with the variable MOCK_NIXL.
+# A test selects one of these with the variable MOCK_NIXL. The second also has the previous Mooncake.
 OLDER_NIXLS := $(MOCK_CUDA)/oldest/.unpacked $(MOCK_CUDA)/previous/.unpacked
 
 $(MOCK_CUDA)/oldest/.unpacked: $(MOCK_CUDA)/.unpacked
@@ -63,7 +63,7 @@ $(MOCK_CUDA)/oldest/.unpacked: $(MOCK_CUDA)/.unpacked
 	@touch $@
 
 $(MOCK_CUDA)/previous/.unpacked: $(MOCK_CUDA)/.unpacked
-	@$(WITH_CPU_TORCH) $(BESIDE) $(@D) nixl==1.5.2 nixl-cu12==1.5.2
+	@$(WITH_CPU_TORCH) $(BESIDE) $(@D) nixl==1.5.2 nixl-cu12==1.5.2 mooncake-transfer-engine-cuda13==0.3.14
 	@touch $@
 
 # NIXL is linked to the runtime of CUDA 12, and Mooncake to that of CUDA 13.

@@ -28,8 +28,10 @@ Mooncake's limits, and how this transport handles them:
 - It never closes a connection to an owner, and never notices that a writer's host has vanished. So
   a writer replaces its engine after an owner has gone, and an owner's ports get TCP keep-alives.
 - From its source: an engine uses NVLink for all peers or for none, and then reaches only GPU
-  memory. Between machines, the memory that is read must come from its fabric allocator, and the
-  reader never releases its handle. No GPU has been tried.
+  memory. Between machines, the memory that is read must come from its fabric allocator, and
+  before 0.3.15 the reader never releases its handle. From then on it unmaps a peer after an idle
+  minute, so that the next request would map the whole pool again, and fail if it cannot. That is
+  turned off, since replacing the engine unmaps a peer that has gone. No GPU has been tried.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.system.addresses import advertised, resolve
 from kvpoll.runtime.transports.agents.engine import load_engine
-from kvpoll.runtime.transports.agents.libraries import release_of, warn_if_newer
+from kvpoll.runtime.transports.agents.libraries import is_before, release_of, warn_if_newer
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
@@ -69,11 +71,14 @@ SETTINGS: Final = {
     QUEUE: "65535",
     ADMISSIONS: "65535",
     "MC_TCP_ADMISSION_TIMEOUT_MS": "30000",
+    "MC_NVLINK_REMAP_IDLE_SEC": "0",
     "MC_LOG_LEVEL": "ERROR",
     "MC_TE_METRIC": "0",
 }
 """Read by the engine when it is made; a value that the environment already has is left alone."""
 
+RELEASES_HANDLES_FROM: Final = "0.3.15"
+"""An earlier release keeps the fabric memory of another machine allocated after unmapping it."""
 
 NVLINK: Final = {"MC_INTRANODE_NVLINK": "SUPPORT_INTRA_NVLINK", "MC_FORCE_MNNVL": "SUPPORT_MNNVL"}
 """The settings that select NVLink, with any value, and the attribute of a build that has each."""
@@ -165,8 +170,9 @@ class MooncakeTransport(TwoPathTransport):
         self.reaches_host = not is_on_nvlink
         if problem := self._setup_problem(regions):
             raise TransportError(f"{problem}, or use the transport tcp")
-        if is_on_nvlink and not self._is_selected("MC_INTRANODE_NVLINK"):
-            self._note_leak("use the transport nixl")
+        is_between_machines = is_on_nvlink and not self._is_selected("MC_INTRANODE_NVLINK")
+        if is_between_machines and is_before(self.library.version, RELEASES_HANDLES_FROM):
+            self._note_leak(f"install Mooncake {RELEASES_HANDLES_FROM}, or use the transport nixl")
 
     def _choose_nics(self, gpu: int) -> str:
         """Return a GPU's NICs as Mooncake takes them. With "", it uses all."""

@@ -114,7 +114,7 @@ def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
     ("recipe", "prepare"),
     [
         (("nixl", {"UCX_CUDA_IPC_CACHE": "y"}), int),
-        (("mooncake", {"MC_FORCE_MNNVL": "1"}), with_nvlink_between_nodes),
+        (("mooncake", {"MC_FORCE_MNNVL": "1", "MOCK_NIXL": "previous"}), with_nvlink_between_nodes),
     ],
     ids=["cached", "mooncake-gb200"],
 )

@@ -75,30 +75,32 @@ RECIPES = {
         {"MC_FORCE_MNNVL": "1"},
         RACK,
         maps=False,
-        keeps=True,
         prepare=with_nvlink_between_nodes,
     ),
 }
 CASES = [(name, "newest") for name in RECIPES] + [
     (name, "oldest") for name in RECIPES if "mooncake" not in name
 ]
+CASES += [(name, "previous") for name in RECIPES if "mooncake" in name]
 
 
 @pytest.mark.parametrize(("name", "release"), CASES)
 def test_a_recipe_takes_the_librarys_link_and_maps_the_pool_once(tmp_path, name, release):
     recipe = RECIPES[name]
-    library, keeps = (
-        library_of(recipe.transport),
-        recipe.keeps or (release == "oldest" and recipe.maps),
-    )
+    library = library_of(recipe.transport)
+    keeps = recipe.keeps or (release == "oldest" and recipe.maps)
+    keeps |= (name, release) == ("mooncake-gb200", "previous")
+    versions = {
+        "oldest": library.sound_from,
+        "previous": library.tested[-2],
+        "newest": library.tested[-1],
+    }
     with Cluster(tmp_path, recipe.transport, recipe.variables | {"MOCK_NIXL": release}) as cluster:
         prefill = cluster.prefill(prepare=recipe.prepare, **recipe.machines[0])
         settings = {"options": dict(recipe.options)}
         decode = cluster.decode(prepare=recipe.prepare, settings=settings, **recipe.machines[1])
         mapper, owner = (decode, prefill) if recipe.way == "reads" else (prefill, decode)
-        assert decode.call("library") == (
-            library.sound_from if release == "oldest" else library.tested[-1]
-        )
+        assert decode.call("library") == versions[release]
         # The first contact maps one allocation more: a tensor that no cache or view holds yet, or
         # decode's scratch.
         extra = recipe.transport == "nixl" and (recipe.way == "writes" or not keeps)

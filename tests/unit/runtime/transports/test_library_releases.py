@@ -109,8 +109,8 @@ def test_the_manual_has_the_table_and_the_suite_installs_the_tested_releases():
         ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.6.0+cu12", 0),
         ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.6.1rc1", 1),
         ("nixl", "nixl_cu12", "nixl_cu12/_api.py", "1.10.0", 1),
-        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.3.14", 0),
-        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.3.14.post1", 1),
+        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.3.15", 0),
+        ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.3.15.post1", 1),
         ("mooncake", "mooncake_transfer_engine", "mooncake/engine.so", "0.4", 1),
     ],
 )
