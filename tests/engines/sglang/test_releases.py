@@ -181,6 +181,34 @@ def test_a_plugin_that_cannot_run_logs_why_and_hooks_nothing(
     assert HookRegistry._hooks == {}
 
 
+@pytest.mark.parametrize("is_watchable", [True, False])
+def test_a_release_that_the_backend_cannot_run_in_is_watched_if_it_can_be(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_watchable: bool
+) -> None:
+    from sglang.srt.plugins.hook_registry import HookRegistry
+
+    monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
+    monkeypatch.setenv("KVPOLL_WATCH", "unused")
+    monkeypatch.delattr(f"sglang.srt.{hooks.SETUP_STATE if is_watchable else hooks.PUBLISH}")
+    plugin.register()
+    registered = [hook for each in HookRegistry._hooks.values() for _, hook, _ in each]
+    assert registered == [plugin.only_watch] * is_watchable
+    assert ("kvpoll watch is off" in caplog.text) != is_watchable
+
+
+def test_a_hook_that_cannot_be_applied_stops_no_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    from sglang.srt import plugins
+    from sglang.srt.plugins.hook_registry import HookRegistry
+
+    monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
+    monkeypatch.setattr(HookRegistry, "_patched", set())
+    monkeypatch.setattr(HookRegistry, "_applied_count", {}, raising=False)
+    monkeypatch.setattr(HookRegistry, "_apply_target", apply := mock.Mock(side_effect=TypeError))
+    monkeypatch.setattr(plugins, "_plugins_loaded", False)
+    plugins.load_plugins()
+    assert f"sglang.srt.{hooks.PUBLISH}" in [call.args[0] for call in apply.call_args_list]
+
+
 @pytest.mark.parametrize("backend", ["nixl", "kvpoll"])
 def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(
     monkeypatch, backend: str

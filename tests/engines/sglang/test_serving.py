@@ -449,7 +449,8 @@ DIFFERING = {
     "1.0.1": {"send_counts", "set_draft_kv_tensors"},  # asked only of SGLang's own managers
     "1.0.2": {
         "send_counts", "set_draft_kv_tensors",
-        "pp_local_result_last_stage_layers", "request_status",  # only with the backend mooncake
+        "request_status",  # only with the backend mooncake
+        "close",  # of another kind of sender
     },
 }  # fmt: skip
 """How NOT_ASKED_OF_US differs in other releases."""

@@ -129,7 +129,11 @@ def _parsing_once() -> Iterator[None]:
     imports_of = functools.cache(
         lambda package: list(find_imports(Internals(package, package, ())))
     )
+    compare = functools.cache(signatures.mismatch)
     with (
+        mock.patch.object(
+            internals, "mismatch", lambda name, declared: compare(name, (*declared,))
+        ),
         mock.patch.object(inspect, "getsource", functools.cache(inspect.getsource)),
         mock.patch.object(Internals, "imports", lambda self: imports_of(self.package)),
         mock.patch.object(internals, "forget_sources"),

@@ -100,7 +100,9 @@ def test_the_requests_that_a_late_write_corrupts_are_named(model, tmp_path):
 
     # The stalled prompt takes 16 of 30 pages, so the others' 16 cannot avoid them.
     flags = {"decode": ["--max-total-tokens", "480", "--num-reserved-decode-tokens", "48"]}
-    with stock_pair(model, tmp_path, variables={RELEASE_TIMEOUT: "2"}, arguments=flags) as pair:
+    # From 1.0.2 on, all rooms of one decode would otherwise share a thread.
+    variables = {RELEASE_TIMEOUT: "2", "SGLANG_MOONCAKE_ENABLE_ROOM_QUEUE_SHARDING": "1"}
+    with stock_pair(model, tmp_path, variables=variables, arguments=flags) as pair:
         corrupted = asyncio.run(corrupt(pair))
         report = validated(pair.recordings)
     assert report["wrong_kv"]

@@ -11,6 +11,7 @@ model's setup on every device and precedes the first step.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Final
@@ -368,6 +369,19 @@ for.
 """
 
 
+def register(name: str, hook: Hook, prefix: str = f"{PACKAGE}.") -> None:
+    """Have SGLang's next ``apply_hooks`` wrap a function of ``PACKAGE``, or replace a class."""
+    # The start-up check imports this module before it knows that SGLang has the registry.
+    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+
+    PATCHES.require(name)
+    kind = HookType.REPLACE if isinstance(hook, type) else HookType.AROUND
+    # From 1.0.2 on, a hook that cannot be applied would stop a server with any backend.
+    can_be_optional = "required" in inspect.signature(HookRegistry.register).parameters
+    options = {"required": False} if can_be_optional else {}
+    HookRegistry.register(prefix + name, hook, kind, **options)
+
+
 def install(hooks: Mapping[str, Hook]) -> None:
     """Wrap functions of ``PACKAGE``, given by name. Raises BadInput if SGLang skips one."""
     _install(hooks, f"{PACKAGE}.")
@@ -382,13 +396,11 @@ def install_on_top(hooks: Mapping[str, Hook]) -> None:
 
 
 def _install(hooks: Mapping[str, Hook], prefix: str) -> None:
-    # The start-up check imports this module before it knows that SGLang has the registry.
-    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
+    from sglang.srt.plugins.hook_registry import HookRegistry
 
     before = {name: resolve_name(f"{PACKAGE}.{name}") for name in hooks}
     for name, hook in hooks.items():
-        PATCHES.require(name)
-        HookRegistry.register(prefix + name, hook, HookType.AROUND)
+        register(name, hook, prefix)
     HookRegistry.apply_hooks()
     skipped = [name for name in hooks if resolve_name(f"{PACKAGE}.{name}") is before[name]]
     if skipped:

@@ -43,29 +43,29 @@ STAGING_VARIABLE: Final = "SGLANG_DISAGG_STAGING_BUFFER"
 def register() -> None:
     """Register the backend. This is the entry point in the group ``sglang.srt.plugins``.
 
-    It changes nothing in a release that it cannot run in.
+    In a release that it cannot run in, it only starts the watcher, if that is asked for.
     """
     try:
         releases.check_plugin()
     except BadInput as error:
         logger.error("--disaggregation-transfer-backend kvpoll is not available: %s", error)
-        if os.environ.get(WATCH_VARIABLE):
+        if os.environ.get(WATCH_VARIABLE) and releases.plugin_has(releases.SETTINGS):
+            hooks.register(hooks.PUBLISH, only_watch)
+        elif os.environ.get(WATCH_VARIABLE):
             logger.warning("kvpoll watch is off for the same reason, and the server goes on")
         return
     from sglang.srt.arg_groups.choices import add_disagg_transfer_backend_choices
     from sglang.srt.disaggregation.utils import TransferBackend
-    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     add_disagg_transfer_backend_choices([BACKEND])
     names = {member.name: member.value for member in TransferBackend} | {BACKEND.upper(): BACKEND}
     # An Enum cannot get another member, so the whole class is replaced.
     backends = Enum("TransferBackend", names, module=BACKENDS_MODULE)  # type: ignore[misc]
-    HookRegistry.register(f"{hooks.PACKAGE}.{hooks.BACKENDS}", backends, HookType.REPLACE)
-    HookRegistry.register(f"{hooks.PACKAGE}.{hooks.KV_CLASS}", kv_class, HookType.AROUND)
-    HookRegistry.register(f"{hooks.PACKAGE}.{hooks.PUBLISH}", configure, HookType.AROUND)
+    hooks.register(hooks.BACKENDS, backends)
+    hooks.register(hooks.KV_CLASS, kv_class)
+    hooks.register(hooks.PUBLISH, configure)
     if STAGING_VARIABLE in os.environ and releases.plugin_has(releases.STAGING):
-        target = f"{hooks.PACKAGE}.{hooks.CHECK_ARGUMENTS}"
-        HookRegistry.register(target, without_staging, HookType.AROUND)
+        hooks.register(hooks.CHECK_ARGUMENTS, without_staging)
 
 
 def without_staging(
@@ -84,11 +84,22 @@ def configure(original: Callable[..., object], *args: object, **kwargs: object) 
     if _is_selected():
         _activate()
     if os.environ.get(WATCH_VARIABLE):
-        with logged("starting the watcher"):
-            from kvpoll.engines.watch.recorder import sglang as watcher
-
-            watcher.install()
+        _start_watcher()
     return result
+
+
+def only_watch(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+    """Take the place of ``configure`` in a release that the backend cannot run in."""
+    result = original(*args, **kwargs)
+    _start_watcher()
+    return result
+
+
+def _start_watcher() -> None:
+    with logged("starting the watcher"):
+        from kvpoll.engines.watch.recorder import sglang as watcher
+
+        watcher.install()
 
 
 @cache
@@ -122,7 +133,8 @@ def kv_class(
     **kwargs: object,
 ) -> object:
     """Add kvpoll to ``get_kv_class``. Raises BadInput if it cannot run in this release."""
-    if transfer_backend.value != BACKEND or class_type.value == "kvargs":
+    # A server with another backend must start whatever type this argument has.
+    if getattr(transfer_backend, "value", None) != BACKEND or class_type.value == "kvargs":
         return original(transfer_backend, class_type, *args, **kwargs)
     return _classes()[class_type.value]
 

@@ -67,16 +67,20 @@ SENDING_MODULES: Final = (
     "sglang.srt.managers.scheduler_pp_mixin",
 )
 
+_SETTINGS_MEMBERS: Final = (
+    "plugins.hook_registry.HookRegistry.register",
+    "plugins.hook_registry.HookType.AROUND",
+    "runtime_context.get_disagg",
+    hooks.PUBLISH,
+)
+
 PLUGIN_MEMBERS: Final = (
+    *_SETTINGS_MEMBERS,
     "arg_groups.choices.add_disagg_transfer_backend_choices",
     hooks.BACKENDS,
     hooks.KV_CLASS,
     hooks.SETUP_STATE,
-    "plugins.hook_registry.HookRegistry.register",
-    "plugins.hook_registry.HookType.AROUND",
     "plugins.hook_registry.HookType.REPLACE",
-    "runtime_context.get_disagg",
-    hooks.PUBLISH,
 )
 """What the plugin uses in every SGLang process, whatever its backend."""
 
@@ -165,6 +169,7 @@ SAMPLES: Final = _feature(
     [hooks.NORMALIZE],
     generate="parallel_sample_num batch_size sampling_params bootstrap_host bootstrap_room",
 )
+SETTINGS: Final = _feature("learning which backend a server has", "", _SETTINGS_MEMBERS)
 STAGING: Final = _feature("ignoring SGLANG_DISAGG_STAGING_BUFFER", "", [hooks.CHECK_ARGUMENTS])
 WATCHING: Final = _feature("comparing the weights", "", [hooks.CREATE_MODEL])
 HEALTH: Final = _feature("reporting through /health and ready_port", "", [hooks.LAUNCH_SCHEDULERS])
@@ -191,6 +196,9 @@ def _features() -> dict[str, Feature]:
     if _has_stage_store():
         store = "disaggregation.pp_consensus_store.PPConsensusStore"
         pipeline += [f"{store}.__init__", f"{store}.collect"]
+    prefix = MATCH_PREFIX
+    if match_prefix_target() != MATCH_PREFIX:  # If both are missing, the error names both.
+        prefix += f"|{MATCH_PREFIX_0_5_21}"
     updates = [
         hooks.BEGIN_UPDATE,
         hooks.END_UPDATE,
@@ -222,7 +230,7 @@ def _features() -> dict[str, Feature]:
         "prefix cache": _feature(
             "decode's prefix cache",
             "drop --disaggregation-decode-enable-radix-cache",
-            [match_prefix_target()],
+            [prefix],
         ),
         "mamba overlap": _feature(
             "Mamba state with overlap scheduling",

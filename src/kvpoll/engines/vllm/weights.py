@@ -362,12 +362,14 @@ def _sends_code(
     timeout: float | None = None,
     args: Iterable[object] = (),
     kwargs: Mapping[str, object] | None = None,
+    *further: object,
+    **by_name: object,
 ) -> bool:
     """Return whether an RPC with these arguments takes a function of the operator's to the workers.
 
     A method in bytes is a pickled function.
     """
-    sent = [method, *args, *(kwargs or {}).values()]
+    sent = [method, *args, *(kwargs or {}).values(), *further, *by_name.values()]
     has_function = any(callable(each) and not plugin.is_of_vllm(each) for each in sent)
     return has_function or isinstance(method, bytes)
 
@@ -418,9 +420,11 @@ def follow_engine_core(core: EngineCore, given: Mapping[str, Any]) -> None:
             if any(call_workers("after_rpc")):
                 call_workers("overwritten")
 
-    def set_weight_version(call: Callable[..., object], weight_version: str) -> object:
+    def set_weight_version(
+        call: Callable[..., object], weight_version: str, *args: object, **kwargs: object
+    ) -> object:
         call_workers("named", weight_version)
-        return call(weight_version)
+        return call(weight_version, *args, **kwargs)
 
     def look_for_writes(call: Callable[..., object], *args: object, **kwargs: object) -> object:
         call_workers("look_for_writes")
