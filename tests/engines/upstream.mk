@@ -67,6 +67,6 @@ test-mori: $(FULL_STAMP)
 	@MORI_WHEELS=$(VENV)/mori $(RUN) pytest tests/system/upstream/mori_source.py
 
 ## log-messages: check the log messages that kvpoll list races knows against the sources of both engines
-LOGGING := $(call on,sglang,0.5.10 0.5.13 0.5.23 newest,FOLDERS) $(call on,vllm,0.29.0 newest,FOLDERS) $(SGLANG)/cuda-libraries
+LOGGING := $(call on,sglang,0.5.10 0.5.13 0.5.23 1.0.1 newest,FOLDERS) $(call on,vllm,0.29.0 newest,FOLDERS) $(SGLANG)/cuda-libraries
 log-messages: $(FULL_STAMP) $(LOGGING:%=%/.unpacked)
 	@$(TOOL) tools.upstream.log_sources $(LOGGING)

@@ -14,13 +14,13 @@ from kvpoll.harness.servers.sglang import SGLangPair
 import sglang
 from engines.support.asking import alone, answered
 from engines.watch.watching import (
-    assert_notices_changes,
     failures,
     kinds,
     loads_the_watcher,
     restart,
     restart_in_turn,
     traffic,
+    unnoticed_changes,
     validated,
 )
 from packaging.version import Version
@@ -345,7 +345,7 @@ def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
 
 @pytest.mark.ci
 def test_a_changed_signature_turns_the_watcher_off():
-    assert_notices_changes(used_names.SGLANG, sglang.__version__, used_names.SGLANG.uses)
+    assert unnoticed_changes(used_names.SGLANG, sglang.__version__) == []
 
 
 def test_a_pair_serves_on_while_the_watcher_cannot_read_it(model, tmp_path):

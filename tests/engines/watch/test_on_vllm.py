@@ -14,12 +14,12 @@ from engines.watch.stock_vllm import StockPair
 import vllm
 from engines.support.asking import alone
 from engines.watch.watching import (
-    assert_notices_changes,
     failures,
     kinds,
     loads_the_watcher,
     restart_in_turn,
     traffic,
+    unnoticed_changes,
     validated,
 )
 from packaging.version import Version
@@ -223,7 +223,7 @@ def test_a_proxy_that_drops_the_parameters_and_an_unreachable_prefill_are_named(
 def test_a_changed_signature_turns_the_watcher_off():
     # A server has imported it, which shows what the class inherits.
     import_module("vllm.distributed.kv_transfer.kv_connector.v1.nixl.pull_scheduler")
-    assert_notices_changes(used_names.VLLM, vllm.__version__, used_names.VLLM.uses)
+    assert unnoticed_changes(used_names.VLLM, vllm.__version__) == []
 
 
 def test_without_the_variable_nothing_of_the_watcher_is_loaded(tmp_path):

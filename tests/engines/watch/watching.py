@@ -53,8 +53,9 @@ def restart_in_turn(pair, ask, lengths, may_start=lambda: True):
     return answered
 
 
-def assert_notices_changes(table, version, backends):
-    """The installed engine has all that the watcher relies on, and any change turns it off."""
+def unnoticed_changes(table, version):
+    """Return the changes of a signature that leave the watcher on. Raises if it is off as it is."""
+    backends = table.uses.keys()
     names = used_names.require(table, version, *backends)
 
     def report():
@@ -64,7 +65,7 @@ def assert_notices_changes(table, version, backends):
             return str(error)
         return ""
 
-    assert renamed_internals.unnoticed_signatures(table, names, report) == []
+    return renamed_internals.unnoticed_signatures(table, names, report)
 
 
 def loads_the_watcher(code, folder):
