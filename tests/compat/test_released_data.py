@@ -7,6 +7,7 @@ release itself made of each file.
 
 from __future__ import annotations
 
+import gzip
 import json
 import re
 import shutil
@@ -37,6 +38,7 @@ MANIFESTS = sorted(
 
 SOURCE = CHECKOUT / "src"
 BEFORE_0_8 = COMMITS[: COMMITS.index("04520b63")]
+BEFORE_0_10 = COMMITS[: COMMITS.index("906f07fc")]
 
 
 def each(kind: str, prefix: str = "", is_slow: bool = False) -> pytest.MarkDecorator:
@@ -71,7 +73,8 @@ def case(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def records(name: str) -> list[Json]:
-    return [json.loads(line) for line in Path(name).read_text(encoding="utf-8").splitlines()]
+    with (gzip.open if name.endswith(".gz") else open)(name, "rt", encoding="utf-8") as lines:
+        return [json.loads(line) for line in lines]
 
 
 def broken(printed: Json) -> set[str]:
@@ -233,7 +236,7 @@ def test_the_commands_of_a_converted_finding_name_only_modules_that_exist(case: 
     assert run_json("convert", case["file"])[0] == 0
     old, *old_events = records(case["file"])
     new, *new_events = records(f"converted/{case['file']}")
-    assert missing(old) and not missing(new)
+    assert bool(missing(old)) == (case["release"] in BEFORE_0_10) and not missing(new)
     assert new_events == old_events
     assert new | {"commands": None} == old | {"commands": None}
 

@@ -14,7 +14,15 @@ from support.release_source import LAST_COMMIT
 HERE = Path(__file__).parent
 PINNED = json.loads((HERE / LAST_COMMIT / "interface.json").read_text(encoding="utf-8"))
 
-INTENDED: dict[str, list[str]] = {}
+INTENDED: dict[str, list[str]] = {
+    "python_api": [
+        "/kvpoll.runtime.Layout/members/short_rows_bytes is gone",
+        "/kvpoll.runtime.Layout/members/widened_to is gone",
+        "/kvpoll.runtime.Layout: parameter widened_to is gone",
+        "/kvpoll.runtime.Layout: parameter token_strips is no longer at position 27",
+        "/kvpoll.runtime.Layout: parameter block_pages is no longer at position 28",
+    ],
+}
 """By part of the snapshot, the differences that are meant, as the test below prints them.
 
 If the last release's manual shows the name, the changelog needs the upgrade step. Empty this table

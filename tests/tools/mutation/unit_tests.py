@@ -29,6 +29,7 @@ IN_VIRTUAL_TIME = (
     "verification/test_fleet.py",
     "verification/test_long_faults.py",
     "verification/test_quick_restart.py",
+    "verification/test_switches.py",
     "verification/test_stalls.py",
     "verification/test_tombstone_outlasts_wait.py",
     "verification/test_waiting_decode.py",
