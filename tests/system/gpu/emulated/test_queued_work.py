@@ -51,7 +51,9 @@ def test_the_last_pass_of_the_former_request_does_not_overwrite_published_pages(
     assert np.all(target[:, 3] == 7)
 
 
+@pytest.mark.parametrize("pair", ["tcp", "mirrored"], indirect=True)
 def test_false_waits_for_nothing(pair):
+    """With cuda_ipc, torch's copy between two GPUs of one process would wait for the pass."""
     stage, _, _ = pair
     passes = []
     for gpu in (1, 2):
