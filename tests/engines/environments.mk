@@ -26,7 +26,7 @@ loaders.packages := runai-model-streamer humanize
 lmcache.packages := lmcache==0.5.7.post1 aiofile caio aiofiles nvtx redis
 pegaflow.packages := pegaflow-llm==0.25.1
 # The engines' official plugins, and those of Dynamo's images. A line that names an engine is only for that one.
-plugins.packages := smg-grpc-servicer==0.19.0
+plugins.packages := smg-grpc-servicer==0.19.0 smg-grpc-proto
 vllm.plugins.packages := vllm-router==0.2.0 vllm-gguf-plugin==0.0.5 gguf vllm-bnb-plugin==0.0.3 bitsandbytes
 dynamo-image.packages := modelexpress==0.7.0 google-crc32c
 vllm.dynamo-image.packages := vllm-omni==0.31.0rc1 aenum omegaconf prettytable wcwidth

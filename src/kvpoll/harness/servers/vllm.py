@@ -168,6 +168,9 @@ class VLLM(Server):
         if flag(more, "--data-parallel-size") > 1:
             # vLLM 0.36 wants a NUMA node for each DP rank, unless this has any value.
             variables["VLLM_CPU_SIM_MULTI_NUMA"] = "0"
+        if launch.source:
+            # 0.10.0 refuses the plugin of vllm-router, which may share this environment.
+            variables["VLLM_PLUGINS"] = "kvpoll"
         self.start(serve, arguments, variables)
 
     async def complete(
