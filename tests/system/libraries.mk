@@ -81,6 +81,11 @@ engines: $(MOCK_CUDA)/libcuda.so.1 $(MOCK_CUDA)/previous/.unpacked
 test-cuda: $(MOCK_CUDA)/libcuda.so.1 $(OLDER_NIXLS)
 	@$(ALONE) unshare -pf --kill-child --mount-proc $(WITH_CPU_TORCH) -P -m pytest -m 'engines and not long' $(or $(TESTS),tests/system/cuda) $(ARGS)
 
+## contacts-libraries: 80 seeds of `make contacts` on the real NIXL and Mooncake, and on the mock driver
+contacts-libraries: export KVPOLL_MOCK_CUDA := $(abspath $(MOCK_CUDA))
+contacts-libraries: $(MOCK_CUDA)/libcuda.so.1
+	@$(WITH_TESTS) $(ALONE) $(WITH_CPU_TORCH) -P -m tools.contacts.search $(or $(ARGS),80 --paths libraries gpu)
+
 # The stories of the fence and of the fallbacks, on whatever pip installs today.
 LIBRARY_STORIES := $(addprefix tests/system/cuda/,test_fence.py test_cuda_paths.py test_dying_writer.py)
 NEWEST_RELEASE = $$($(VENV_PYTHON) tests/tools/install/wheels.py newest $(1))

@@ -105,9 +105,9 @@ class Run(ExitStack):
         if bad:
             return Problem(self._kind(bad), f"(side, room, (stage, TP index)): {bad}")
         ways = decode.call("ways")
-        if ways.keys() - {self._path.way} or (
-            self._path.way and not ways and each is self._case.rounds[0]
-        ):
+        # A request without pages may take no path, and a predecessor's loss can remove its entry.
+        shows_way = each is self._case.rounds[0] and any(request.pages for request in each.requests)
+        if ways.keys() - {self._path.way} or (shows_way and self._path.way and not ways):
             return Problem("the KV takes another way", str(ways))
         troubles = self._lasting(lambda: prefill.call("troubles") + decode.call("troubles"))
         return Problem("a rank is not healthy", str(troubles)) if troubles else None
