@@ -400,6 +400,31 @@ def test_a_server_that_uses_a_missing_feature_is_refused_with_a_remedy(
     releases.check()
 
 
+def test_a_name_of_one_kind_of_cache_refuses_only_the_models_that_have_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    from sglang.srt.mem_cache.memory_pool import DSATokenToKVPool
+
+    from kvpoll.engines.sglang import support
+
+    def start(*states: str) -> None:
+        args = SimpleNamespace(state_types=[SimpleNamespace(value=each) for each in states])
+        support.check_features(args, mock.Mock(), SimpleNamespace(is_multimodal=False), {})
+
+    parallel = SimpleNamespace(pp_size=1, dp_size=1, attn_dp_size=1)
+    monkeypatch.setattr(support, "get_parallel", lambda: parallel)
+    monkeypatch.setattr(support, "get_disagg", mock.Mock())
+    monkeypatch.setattr(support, "get_exec", mock.Mock())
+    with monkeypatch.context() as nightly:
+        nightly.delattr(DSATokenToKVPool, "get_compress_tail_buf_infos")
+        releases.check()
+    start("swa")
+    with pytest.raises(BadInput, match=r"with sparse attention, because .*buf_infos is missing"):
+        start("dsa")
+    releases.check()
+    start("dsa")
+
+
 @pytest.mark.skipif(version("sglang") != "0.5.21", reason="later releases serve with these flags")
 @pytest.mark.parametrize(
     ("flag", "says"),

@@ -31,7 +31,11 @@ SPARSE_STATES: Final = ("dsa", "qsa", "minimax")
 
 
 def check_features(
-    args: KVArgs, server_args: ServerArgs, model: ModelConfig, given: dict[str, Any], is_mla: bool
+    args: KVArgs,
+    server_args: ServerArgs,
+    model: ModelConfig,
+    given: dict[str, Any],
+    is_mla: bool = False,
 ) -> None:
     """Raise BadInput for a feature in use that this release lacks, or that cannot be checked."""
     parallel = get_parallel()
