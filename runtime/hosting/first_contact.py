@@ -22,7 +22,7 @@ from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.host import PeerInstance
-from kvpoll.statemachine.ranks.messages import Abort, Goodbye, Message, Metadata
+from kvpoll.statemachine.ranks.messages import Abort, Goodbye, Message, Metadata, Switch
 
 UNANSWERED_A_REPLICA: Final = 16
 UNANSWERED_IN_ALL: Final = 128
@@ -80,6 +80,8 @@ class FirstContacts:
 
     def send(self, peer: PeerInstance, message: Message) -> None:
         """Send a message to an unanswered peer, or keep it. The order of messages is kept."""
+        if isinstance(message, Switch):  # It gives access to pages too, and the rank repeats it.
+            return
         waiting = self._waiting[peer]
         if isinstance(message, Goodbye):
             # This process is about to end, and its aborts must leave with it.

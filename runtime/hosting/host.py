@@ -60,8 +60,6 @@ from kvpoll.statemachine.ranks.messages import (
     Destination,
     Inquiry,
     Message,
-    Metadata,
-    Switch,
     trace_name,
 )
 from kvpoll.statemachine.ranks.rank import Rank
@@ -317,11 +315,6 @@ class Host:
     def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to the instance of a rank whose epoch it is addressed to."""
         peer = self.rank.peers.find(to, message.addressed.epoch)
-        if type(message) is Switch and (
-            peer is None or peer in self._unanswered or wire.SWITCHES not in peer.features
-        ):
-            # The rank asks again. A prefill of 0.10 would drop the descriptor, and later miss it.
-            return
         if peer is not None and peer in self._unanswered:
             self._unanswered.send(peer, message)
         else:
@@ -329,11 +322,7 @@ class Host:
 
     def _send(self, to: str, peer: PeerInstance | None, message: Message) -> None:
         is_sent = False
-        if (
-            peer is not None
-            and type(message) is Metadata
-            and not self._gate.may_send(peer, message)
-        ):
+        if peer is not None and not self._gate.may_send(peer, message):
             return
         if peer is not None and (not peer.has_ended or peer.answers_again):
             if type(message) is Abort:

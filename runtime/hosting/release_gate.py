@@ -10,7 +10,7 @@ from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases, prefill_ref
 from kvpoll.spec import RELEASE
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
-from kvpoll.statemachine.ranks.messages import Abort, Metadata
+from kvpoll.statemachine.ranks.messages import Abort, Message, Metadata, Switch
 from kvpoll.statemachine.ranks.rank import Rank
 
 _RUNS_THIS_RELEASE: Final = wire.RUNS + RELEASE
@@ -24,9 +24,12 @@ class ReleaseGate:
         self._loop = loop
         self.releases = Releases(loop, self._learned)
 
-    def may_send(self, peer: PeerInstance, message: Metadata) -> bool:
-        """Return whether prefill may get these pages. If it is too old, the request fails."""
-        if _RUNS_THIS_RELEASE in peer.features:
+    def may_send(self, peer: PeerInstance, message: Message) -> bool:
+        """Return whether a peer may get a message. Pages for an old one fail their request."""
+        if type(message) is Switch:
+            # A prefill of 0.10 would drop the descriptor in it, and later miss that.
+            return wire.SWITCHES in peer.features
+        if type(message) is not Metadata or _RUNS_THIS_RELEASE in peer.features:
             return True
         reason = prefill_refusal(peer.features)
         # The features of a rank that was replaced before its first answer are not kept.

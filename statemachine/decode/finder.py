@@ -9,7 +9,7 @@ prefill ranks can be notified (``Owner``).
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
@@ -99,6 +99,11 @@ class Owner(Protocol):
 
     def looked_up(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
         """Record a rejected request's lookup result. No routes means that it failed."""
+
+
+def mask_of(routes: Iterable[PeerRank]) -> int:
+    """Return the mask of these prefill ranks, as the receiver's table counts them."""
+    return sum(1 << route.bit for route in routes)
 
 
 class Finder:

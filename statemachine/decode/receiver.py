@@ -21,7 +21,7 @@ from kvpoll.statemachine.decisions import fences
 from kvpoll.statemachine.decode import identity, receipts, repeats
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.failing_peers import FailingPeers
-from kvpoll.statemachine.decode.finder import Finder, PeerRank
+from kvpoll.statemachine.decode.finder import Finder, PeerRank, mask_of
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.groups import Pages, PageSet
 from kvpoll.statemachine.machine import Argument, Room
@@ -110,7 +110,7 @@ class Receiver(Rank):
         guard = host.write_guard if self._fences else ""
         self.generations: Generations | None = None
         if guard == "generations":
-            self.generations = Generations(self, self._generation_closed, self._awaited_writers)
+            self.generations = Generations(self, self._generation_closed, self._routes_of)
         self.ungranted: set[Incarnation] | None = set() if guard else None
 
     def kept(self) -> dict[str, int]:
@@ -591,7 +591,7 @@ class Receiver(Rank):
         room = self._draining(own)
         if room is None:
             return
-        read_mask = _mask(route for route in self.others(room) if route.protection == "reads")
+        read_mask = mask_of(route for route in self.others(room) if route.protection == "reads")
         undrained = read_mask & ~room.local.drained
         if undrained:
             self.host.stop_reads(self.node, own, partial(self._fenced, own, undrained))
@@ -605,7 +605,7 @@ class Receiver(Rank):
             self._fenced(own)
         elif ended:
             # These dummies left while the room was live, and will not acknowledge.
-            self.deliver("PeerDied", own, _mask(ended))
+            self.deliver("PeerDied", own, mask_of(ended))
 
     def _draining(self, own: Incarnation) -> Room | None:
         """Return the room if its pages still wait for proof that no write can reach them."""
@@ -613,18 +613,12 @@ class Receiver(Rank):
         is_draining = room is not None and room.incarnation == own and room.local.lease in UNPROVEN
         return room if is_draining and not self.stopped else None
 
-    def _awaited_writers(self, own: Incarnation) -> list[PeerRank]:
-        """Return the prefill ranks of a live room that have KV for it, and have not succeeded."""
-        arrived = self.rooms[own.room].local.arrived
-        routes = self._routes_of(own)
-        return [route for route in routes if not route.dummy and not arrived >> route.bit & 1]
-
     def _generation_closed(self, own: Incarnation) -> None:
         """Count the ranks that used the generation as fenced. One that maps the memory is not."""
         routes = self._routes_of(own)
         fenced = [route for route in routes if route.protection in ("generations", "reads")]
         if fenced:
-            self._fenced(own, None if len(fenced) == len(routes) else _mask(fenced))
+            self._fenced(own, None if len(fenced) == len(routes) else mask_of(fenced))
 
     def _fenced(self, own: Incarnation, mask: int | None = None) -> None:
         """Record that no byte from these prefill ranks, by default all, can reach the pages."""
@@ -699,10 +693,6 @@ class Receiver(Rank):
         # A rank that writes nothing (MLA) may leave before the others' status has arrived.
         if room.local.poll != "Failed" and all(route.dummy for route in lost):
             return
-        self.deliver("PeerDied", room.incarnation, _mask(lost))
+        self.deliver("PeerDied", room.incarnation, mask_of(lost))
         if was_live and any(self.peers.has_successor(route.node, epoch) for route in lost):
             self.endings.step_repair("SuccessorFound", Repair(name), room)
-
-
-def _mask(routes: Iterable[PeerRank]) -> int:
-    return sum(1 << route.bit for route in routes)

@@ -69,6 +69,8 @@ class Route(Protocol):
     @property
     def bit(self) -> int: ...
     @property
+    def dummy(self) -> bool: ...
+    @property
     def protection(self) -> Protection: ...
     def addressed(self, own: Incarnation) -> Incarnation: ...
 
@@ -81,7 +83,7 @@ class Generations:
     exposed: the newest generation through which each room's pages may be written.
     has_failed: the host's last attempt to open or close a generation has failed.
     on_fenced: is called with each room whose generation has been closed.
-    writers: returns the prefill ranks from which a live room still expects KV.
+    routes: returns the prefill ranks of a room.
     quarantined: the exposed rooms that need a fence.
     switching: the live rooms that keep the old generation open, each with the mask of the writers
         that have switched.
@@ -91,11 +93,11 @@ class Generations:
         self,
         rank: Rank,
         on_fenced: Callable[[Incarnation], None],
-        writers: Callable[[Incarnation], Iterable[Route]],
+        routes: Callable[[Incarnation], Iterable[Route]],
     ) -> None:
         self.rank = rank
         self.on_fenced = on_fenced
-        self.writers = writers
+        self.routes = routes
         self.oldest = 0
         self.current = 0
         self.exposed: dict[Incarnation, int] = {}
@@ -191,7 +193,9 @@ class Generations:
             self._close_if_switched(own)
 
     def _unswitched(self, own: Incarnation) -> list[Route]:
-        return [route for route in self.writers(own) if not self.switching[own] >> route.bit & 1]
+        """Return the ranks that may still write to a room through the old generation."""
+        done = self.switching[own] | self.rank.rooms[own.room].local.arrived
+        return [route for route in self.routes(own) if not (route.dummy or done >> route.bit & 1)]
 
     def _close_if_switched(self, own: Incarnation) -> None:
         if own in self.switching and not self._unswitched(own):
