@@ -151,13 +151,13 @@ class Stage:
         return source, target
 
     def ready(
-        self, pages: tuple[int, ...] = (0, 1), **options: Any
+        self, pages: tuple[int, ...] = (0, 1), after: Any = None, **options: Any
     ) -> tuple[PrefillTransfer, DecodeTransfer]:
         """Admit a request, publish decode's pages, and wait until prefill may send."""
         source, target = self.admit(**options)
         decode_poll = target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         assert decode_poll == KVPoll.WaitingForInput, target.failure
-        target.publish(pages)
+        target.publish(pages, after=after)
         prefill_poll = source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         assert prefill_poll == KVPoll.WaitingForInput, source.failure
         return source, target
