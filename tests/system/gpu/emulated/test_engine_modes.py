@@ -59,7 +59,7 @@ def serve_during(mode, stage):
     fill(stage.prefill, PAGES, seed=1)
     computed = torch.cuda.current_stream(1).record_event()
     with mode:
-        sender, receiver = stage.ready(PAGES)
+        sender, receiver = stage.ready(PAGES, after=False)
         sender.send(PAGES, last=True, after=computed)
         assert receiver.wait(timeout_s=LIMIT_S) is KVPoll.Success, receiver.failure
     assert same_bytes(stage, PAGES, PAGES)
