@@ -19,7 +19,8 @@ def test_the_toy_engine_stays_short() -> None:
 @pytest.mark.slow
 def test_the_toy_engine_prints_the_documented_output() -> None:
     ran = processes.run(processes.python(TOY_ENGINE), forked=True)
-    assert ran.stderr == ""
+    warnings = [(line.split()[0], line.split("cause=")[1]) for line in ran.stderr.splitlines()]
+    assert warnings == [("event=failed", "the client left")] * 2
     assert ran.stdout.splitlines() == [
         "decode 101: 2 pages right, tokens [31, 32, 33, 34]",
         "decode 102: 1 pages right, tokens [18, 19, 20, 21]",
