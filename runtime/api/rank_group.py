@@ -10,7 +10,6 @@ from typing import Any, Final, Generic, Literal, Protocol, TypeVar
 from kvpoll.runtime.api.callbacks import is_async
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.endpoint import DecodeEndpoint
-from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.api.transfer_state import SUCCESS, TransferError
 from kvpoll.runtime.pools.aux_row import AuxRow
@@ -43,7 +42,6 @@ class _Admits(Protocol[T_co]):
     """Matches a prefill or decode endpoint. Its ``admit`` gives the type of the transfers."""
 
     profile: Profile
-    settings: Settings
 
     def admit(self, *arguments: Any, **more: Any) -> T_co: ...
 
@@ -127,8 +125,8 @@ class RankGroup(Generic[T]):
             raise TransferError(
                 "waits_for_device=False would free pages that the device still uses; leave it out"
             )
-        has_stamps = bool(endpoint.settings.layout.stamped)
-        if has_stamps and stamp_problem is None and isinstance(endpoint, DecodeEndpoint):
+        has_stamps = isinstance(endpoint, DecodeEndpoint) and bool(endpoint.settings.layout.stamped)
+        if has_stamps and stamp_problem is None:
             raise TransferError(
                 "the layout has stamped, so nothing would compare the weights; give RankGroup "
                 "stamp_problem=lambda rid, stamp: weights.problem(stamp)"

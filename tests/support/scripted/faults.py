@@ -465,7 +465,7 @@ def _starvation_with_a_fence():
     renew = [Timed(1, lambda cluster: cluster.rank("D0").generations.replace())]
     closed = [
         Timed(t, lambda cluster, count=count: cluster.world.marks.get("generation_closed") == count)
-        for t, count in ((4, None), (6, 1), (99, 1))
+        for t, count in ((1.1, None), (2, 1), (99, 1))  # The request switches, and is not awaited.
     ]
     yield Case(
         "a generation is replaced during a request",

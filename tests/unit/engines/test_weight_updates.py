@@ -549,14 +549,9 @@ def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(
             stage.ready()[0].send([0, 1], last=True)
 
 
-@pytest.mark.parametrize("lacking", ["prefill", "decode"])
-def test_only_a_decode_without_stamps_is_served_and_only_without_the_check(lacking: str) -> None:
-    with Stage(prefill=layout(lacking != "prefill"), decode=layout(lacking != "decode")) as stage:
-        found = []
-        for own in (start(OLD), start(OLD, {"skip_checks": ["weights"]})):
-            sides = (None, own) if lacking == "prefill" else (own, None)
-            found.append(transferred(stage, *sides))
-    if lacking == "prefill":
-        assert all("the layout of decode has stamped" in cause for cause in found)
-    else:
-        assert "the layout of decode has no stamped" in found[0] and found[1] == ""
+def test_a_decode_without_stamps_is_served_only_without_the_check() -> None:
+    """A prefill without them never is (``test_stamps.py``)."""
+    with Stage(prefill=layout(True), decode=layout(False)) as stage:
+        prefills = (start(OLD), start(OLD, {"skip_checks": ["weights"]}))
+        found = [transferred(stage, own, None) for own in prefills]
+    assert "the layout of decode has no stamped" in found[0] and found[1] == ""
