@@ -120,7 +120,7 @@ class Offer(NamedTuple):
         if reads_stamps:
             return self.stamp.packed()
         if self.stamp.is_required:
-            raise BadInput(lacks_stamps("decode"))
+            raise BadInput(UNSTAMPED_DECODE)
         return b""
 
     def fitted(self, row_bytes: int) -> AuxRow:
@@ -177,13 +177,10 @@ UNSTAMPED_PREFILL: Final = (
     "compared; set it on both sides"
 )
 
-
-def lacks_stamps(peer: str) -> str:
-    """Why an engine that compares weights by stamps refuses a peer without them."""
-    return (
-        f"the layout of {peer} has no stamped, so the weights cannot be compared; "
-        'set it there, or set the option skip_checks to ["weights"]'
-    )
+UNSTAMPED_DECODE: Final = (
+    "the layout of decode has no stamped, so the weights cannot be compared; "
+    'set it there, or set the option skip_checks to ["weights"]'
+)
 
 
 def read_row(

@@ -50,7 +50,7 @@ from kvpoll.engines.weights.digests import (
     forms_of,
     split_parts,
 )
-from kvpoll.runtime.pools.aux_row import Stamp, lacks_stamps
+from kvpoll.runtime.pools.aux_row import UNSTAMPED_DECODE, Stamp
 
 if TYPE_CHECKING:
     from kvpoll.engines.weights.direct_writes import Probe
@@ -312,7 +312,7 @@ class Stamper(ABC):
         """Return why decode must not use KV with this stamp now, as a failure cause, or None."""
         own = self._current(adapter)
         if stamp is None:  # A stamped decode would have refused such a prefill.
-            return f"layout_mismatch: {lacks_stamps('decode')}" if own.is_checked else None
+            return f"layout_mismatch: {UNSTAMPED_DECODE}" if own.is_checked else None
         comparison = compare(stamp, own)
         if comparison.uncompared:
             self.on_uncompared(comparison.uncompared)
