@@ -99,7 +99,6 @@ class RankGroup(Generic[T]):
       returns None if they are equal, and else the failure cause, with which the request fails on
       all ranks. So does an exception. It is called in each step from this rank's Success until the
       ranks agree. Give it on decode if the layout has ``stamped``; TransferError is raised without.
-    * waits_for_device: leave it out; False raises TransferError.
 
     To cancel a request, ``abort`` its transfer on any rank and from any thread. If the ranks are
     already agreeing on its success, the abort has no effect, as after ``commit``.
@@ -115,15 +114,10 @@ class RankGroup(Generic[T]):
         all_gather: Callable[[Reports], Sequence[Reports]],
         *,
         stamp_problem: StampProblem | None = None,
-        waits_for_device: bool = True,
     ) -> None:
         if is_async(all_gather):
             raise TransferError(
                 "all_gather is a coroutine function, which step() cannot await; give a blocking one"
-            )
-        if not waits_for_device:
-            raise TransferError(
-                "waits_for_device=False would free pages that the device still uses; leave it out"
             )
         has_stamps = isinstance(endpoint, DecodeEndpoint) and bool(endpoint.settings.layout.stamped)
         if has_stamps and stamp_problem is None:

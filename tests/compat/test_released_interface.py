@@ -21,6 +21,7 @@ INTENDED: dict[str, list[str]] = {
         "/kvpoll.runtime.Layout: parameter widened_to is gone",
         "/kvpoll.runtime.Layout: parameter token_strips is no longer at position 27",
         "/kvpoll.runtime.Layout: parameter block_pages is no longer at position 28",
+        "/kvpoll.runtime.RankGroup: parameter waits_for_device is gone",
     ],
 }
 """By part of the snapshot, the differences that are meant, as the test below prints them.

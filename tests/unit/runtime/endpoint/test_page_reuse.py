@@ -127,11 +127,6 @@ def test_a_coroutine_callback_runs_in_the_loop_that_admitted(stage):
     assert asyncio.run(main()).rid == "r" and stage.decode.callback_errors == 1
 
 
-def test_a_group_cannot_be_told_to_free_pages_before_the_device(stage):
-    with pytest.raises(TransferError, match="waits_for_device"):
-        RankGroup(stage.prefill, lambda own: [own], waits_for_device=False)
-
-
 def test_a_group_frees_the_pages_of_a_failed_request_after_the_device():
     with Stage() as stage:
         (source, target), done = stage.ready(), []
