@@ -11,7 +11,7 @@ import itertools
 import json
 import re
 import unicodedata
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from enum import StrEnum
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -54,6 +54,9 @@ NO_OBJECT: Final = (
 
 _OPEN_OBJECT: Final = re.compile(r"\s*\{(.*[\[{])?\s*")
 """A line that begins a JSON object, and ends with an opening bracket."""
+
+_TEXT_COLUMN: Final = re.compile(r"\w*(prompt|text|content|message|question|query|instruction)s?")
+"""The normalized name of a column of free text. Writers do not quote a cell for a leading "#"."""
 
 _ARRAY_START: Final = re.compile(r"\s*\[\s*([{[\]]|$)")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[\s,]*")
@@ -103,7 +106,7 @@ def read_records(path: Path, is_header: IsHeader) -> Iterator[Record]:
         with path.open("rb") as file:
             is_gzipped = file.peek(2).startswith(GZIP_MAGIC)
             text = _decoded(gzip.GzipFile(fileobj=file) if is_gzipped else file, path)
-            container, rows = _detect(path, _content_lines(text, path), is_header)
+            container, rows = _detect(path, _numbered_lines(text, path), is_header)
             for line, values in rows:
                 yield Record(line, values, container, is_gzipped)
     except UnicodeDecodeError:
@@ -124,30 +127,40 @@ def _decoded(file: gzip.GzipFile | io.BufferedReader, path: Path) -> IO[str]:
     return io.TextIOWrapper(file, ENCODING)
 
 
-def _content_lines(file: IO[str], path: Path) -> Lines:
-    """Yield the lines, except blank ones, comments and Markdown fences."""
+def _numbered_lines(file: IO[str], path: Path) -> Lines:
     for number, line in enumerate(file_limits.WORKLOAD_VALUE.lines(file, path), 1):
-        if line.strip(BLANKS) and not line.startswith(NO_ROW_PREFIXES):
-            # Concatenated files have a byte order mark each.
-            yield number, line.lstrip("\ufeff")
+        yield number, line.lstrip("\ufeff")  # Concatenated files have a byte order mark each.
+
+
+def _is_content(line: str) -> bool:
+    """Return whether a line is neither blank, nor a comment, nor a Markdown fence."""
+    return bool(line.strip(BLANKS)) and not line.startswith(NO_ROW_PREFIXES)
+
+
+def _content(lines: Lines) -> Lines:
+    return ((number, line) for number, line in lines if _is_content(line))
 
 
 def _detect(path: Path, lines: Lines, is_header: IsHeader) -> tuple[Container, Rows]:
     """Skip any title, and return the container that the next line begins, with its rows."""
-    head = list(itertools.islice(lines, TITLE_LINES_MAX + 1))
-    if not head:
-        raise BadInput(f"{path}:1: the file is empty; give a workload with one request a row")
-    for index, (_, line) in enumerate(head):
-        rest = itertools.chain(head[index:], lines)
+    titles = []
+    for number, line in itertools.islice(_content(lines), TITLE_LINES_MAX + 1):
+        rest = itertools.chain([(number, line)], lines)
         if _OPEN_OBJECT.fullmatch(line):
-            return Container.JSON_OBJECTS, _json_array(path, f"[{_joined(path, rest)}]")
+            return Container.JSON_OBJECTS, _json_array(path, f"[{_joined(path, _content(rest))}]")
         if line.lstrip().startswith("{"):
-            return Container.JSON_LINES, _json_lines(path, rest)
+            return Container.JSON_LINES, _json_lines(path, _content(rest))
         if _ARRAY_START.match(line):
-            return Container.JSON_ARRAY, _json_array(path, _joined(path, rest))
-        if separator := _separator_of(line, is_header):
-            return Container.CSV, _csv(path, rest, separator)
-    number, line = head[0]
+            return Container.JSON_ARRAY, _json_array(path, _joined(path, _content(rest)))
+        # A quoted name of a column may hold a line break.
+        for start in range(len(titles) + 1):
+            header = [*titles[start:], (number, line)]
+            if separator := _separator_of(header, is_header):
+                return Container.CSV, _csv(path, itertools.chain(header, lines), separator)
+        titles.append((number, line))
+    if not titles:
+        raise BadInput(f"{path}:1: the file is empty; give a workload with one request a row")
+    number, line = titles[0]
     raise BadInput(
         f"{path}:{number}: no JSON and no known CSV header in {line.strip()[:80]!r}; {NAME_THEM}"
     )
@@ -216,40 +229,63 @@ def _next_element(text: str, position: int) -> int:
 # -- CSV
 
 
-def _separator_of(line: str, is_header: IsHeader) -> str | None:
-    """Return the separator that splits a line into a known header, if there is one."""
+def _reader(lines: Iterable[str], separator: str) -> Iterator[list[str]]:
+    return csv.reader(lines, delimiter=separator, skipinitialspace=True)
+
+
+def _separator_of(lines: list[tuple[int, str]], is_header: IsHeader) -> str | None:
+    """Return the separator with which these lines are one row, and a known header."""
     for separator in SEPARATORS:
         with contextlib.suppress(csv.Error):
-            [cells] = csv.reader([line], delimiter=separator, skipinitialspace=True)
-            if is_header([normalized(cell) for cell in cells]):
+            cells, *others = _reader((line for _, line in lines), separator)
+            if not others and is_header([normalized(cell) for cell in cells]):
                 return separator
     return None
 
 
 def _csv(path: Path, lines: Lines, separator: str) -> Rows:
-    number = 0  # That of the line that the CSV reader has taken last.
+    """Yield the rows, each with the number of its first line.
+
+    Only ``csv`` knows where a row ends, so it takes the further lines of a row itself.
+    """
+    csv.field_size_limit(max(csv.field_size_limit(), file_limits.WORKLOAD_VALUE.size_max))
+    header: list[str] = []
+    for number, line in lines:
+        if not _is_content(line) and not _is_row_of_text(line, header, separator):
+            continue
+        cells = _row(f"{path}:{number}", line, lines, separator)
+        header = header or cells
+        # Concatenated files repeat their header.
+        if cells == header or not _has_content(cells):
+            continue
+        if _has_content(cells[len(header) :]):
+            raise BadInput(
+                f"{path}:{number}: {len(cells)} cells for {len(header)} columns; "
+                f"quote the values that contain {separator!r}"
+            )
+        yield number, dict(zip(header, cells, strict=False))
+
+
+def _row(place: str, first: str, lines: Lines, separator: str) -> list[str]:
+    """Read the row that begins with ``first``. Raises BadInput."""
 
     def texts() -> Iterator[str]:
-        nonlocal number
-        for line_number, line in lines:
-            number = line_number
-            yield line
+        yield first
+        yield from (line for _, line in lines)
+        # ``csv`` would take the rest of the file for one cell.
+        raise BadInput(f"{place}: a quote in this row is never closed; check its quotes")
 
-    reader = csv.reader(texts(), delimiter=separator, skipinitialspace=True, strict=False)
     try:
-        header = next(reader)
-        for cells in reader:
-            # Concatenated files repeat their header.
-            if cells == header or not _has_content(cells):
-                continue
-            if _has_content(cells[len(header) :]):
-                raise BadInput(
-                    f"{path}:{number}: {len(cells)} cells for {len(header)} columns; "
-                    f"quote the values that contain {separator!r}"
-                )
-            yield number, dict(zip(header, cells, strict=False))
+        return next(_reader(texts(), separator))
     except csv.Error as error:
-        raise BadInput(f"{path}:{number}: not valid CSV: {error}; check its quotes") from None
+        raise BadInput(f"{place}: not valid CSV: {error}; check its quotes") from None
+
+
+def _is_row_of_text(line: str, header: list[str], separator: str) -> bool:
+    """Return whether a line that looks like a comment is a row, whose first cell is a prompt."""
+    if not header or not _TEXT_COLUMN.fullmatch(normalized(header[0])):
+        return False
+    return len(next(_reader([line], separator))) == len(header)
 
 
 def _has_content(cells: list[str]) -> bool:

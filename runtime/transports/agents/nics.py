@@ -51,7 +51,7 @@ def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
     path of a .json file.
     """
     found: object = given.strip() if isinstance(given, str) else given
-    if isinstance(found, str) and (found.startswith("{") or found.endswith(".json")):
+    if isinstance(found, str) and (found.startswith("{") or found.lower().endswith(".json")):
         try:
             text = found if found.startswith("{") else file_limits.SETTINGS.text(Path(found))
             found = json.loads(text)

@@ -108,7 +108,7 @@ def test_a_value_that_cannot_be_translated_is_refused_by_its_name(bad):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_every_form_gives_a_gpu_its_nics(tmp_path, encoding):
-    (path := tmp_path / "my nics.json").write_text(
+    (path := tmp_path / "my nics.JSON").write_text(
         json.dumps(TABLE, indent=1), encoding, newline="\r\n"
     )
     for given in (TABLE, json.dumps(TABLE), str(path), " mlx5_1,mlx5_2,"):
