@@ -11,28 +11,20 @@ A signature is declared as the header of a Python function, with only what is re
 * ``-> Coroutine``: it is an ``async def``, which no other signature admits.
 
 The engine's source is read, and not its objects: another plugin's wrapper may hide a signature,
-but the engine's callers follow the source. A result that has no annotation cannot be checked.
+but the engine's callers follow the source. Where a result has no annotation, ``results`` infers it.
 """
 
 from __future__ import annotations
 
 import ast
-import re
 from collections.abc import Iterator, Sequence
-from importlib.util import resolve_name
 from typing import Final
 
-from kvpoll.engines import uses
+from kvpoll.engines import results
+from kvpoll.engines.definitions import Function, definition, parsed, states_result
 
-Function = ast.FunctionDef | ast.AsyncFunctionDef
-
-_IMPORT: Final = re.compile(r"\nfrom (\S+) import (\([^)]*\)|.*)")
-_HEADER_END: Final = re.compile(r":(?: \.\.\.| pass)?(?: +#.*)?\n")
 _PROPERTIES: Final = ("property", "cached_property", "functools.cached_property")
 _ALIASES: Final = {"List": "list", "Tuple": "tuple", "Dict": "dict", "Set": "set", "Type": "type"}
-
-_STEPS_MAX: Final = 12
-"""So many imports and base classes are followed. Modules may import each other."""
 
 
 def mismatch(name: str, declared: Sequence[str]) -> str | None:
@@ -46,21 +38,31 @@ def mismatch(name: str, declared: Sequence[str]) -> str | None:
         return None
     if any(ast.unparse(decorator) in _PROPERTIES for decorator in found.decorator_list):
         return f"{name} is a property"
-    differences = [_difference(_parsed(f"def {header}: ..."), found) for header in declared]
+    differences = [_difference(name, parsed(f"def {header}: ..."), found) for header in declared]
     return f"{name} {differences[-1]}" if all(differences) else None
 
 
-def _difference(declared: Function, found: Function) -> str | None:
+def _difference(name: str, declared: Function, found: Function) -> str | None:
     if not _takes(found.args, declared.args):
         return f"takes ({_listed(found.args)}), not ({_listed(declared.args)})"
     expected = ast.unparse(declared.returns) if declared.returns else ""
     if isinstance(found, ast.AsyncFunctionDef) != (expected == "Coroutine"):
         return "is no coroutine" if expected == "Coroutine" else "is a coroutine"
-    if expected == "Coroutine" or not declared.returns or not found.returns:
+    if expected == "Coroutine" or not declared.returns:
         return None
-    if _admits(declared.returns, found.returns):
-        return None
-    return f"returns {ast.unparse(found.returns)}, not {expected}"
+    other = _other_result(name, declared.returns, found)
+    return other and f"returns {other}, not {expected}"
+
+
+def _other_result(name: str, declared: ast.expr, found: Function) -> str | None:
+    """Return a result of this function that is none of the ``declared`` types."""
+    if found.returns and states_result(found):
+        return None if _admits(declared, found.returns) else ast.unparse(found.returns)
+    for types in results.returned(name, found):
+        possible = (each for text in types for each in _types(ast.Constant(text)))
+        if not any(_has(declared, *each) for each in possible):
+            return types[0]
+    return None
 
 
 def _takes(found: ast.arguments, declared: ast.arguments) -> bool:
@@ -92,17 +94,19 @@ def _listed(parameters: ast.arguments) -> str:
 
 def _admits(declared: ast.expr, found: ast.expr) -> bool:
     """Return whether each type of the annotation ``found`` is one of ``declared``."""
+    return all(_has(declared, name, items) for name, items in _types(found))
+
+
+def _has(declared: ast.expr, name: str, items: list[ast.expr]) -> bool:
     admitted = dict(_types(declared))
-    for name, items in _types(found):
-        if name == "Any" or "object" in admitted:
-            continue
-        if name not in admitted:
-            return False
-        expected = admitted[name]
-        is_compared = bool(expected and items)
-        if is_compared and (len(expected) != len(items) or not all(map(_admits, expected, items))):
-            return False
-    return True
+    if name == "Any" or "object" in admitted:
+        return True
+    if name not in admitted:
+        return False
+    expected = admitted[name]
+    if not (expected and items):
+        return True
+    return len(expected) == len(items) and all(map(_admits, expected, items))
 
 
 def _types(annotation: ast.expr) -> Iterator[tuple[str, list[ast.expr]]]:
@@ -128,69 +132,3 @@ def _types(annotation: ast.expr) -> Iterator[tuple[str, list[ast.expr]]]:
 def _last_name(node: ast.expr) -> str:
     name = ast.unparse(node).rpartition(".")[2]
     return _ALIASES.get(name, name)
-
-
-def definition(name: str, steps: int = _STEPS_MAX) -> Function | None:
-    """Return the header of the function with this full name, wherever it is inherited or imported
-    from, or None. This imports nothing but the engine's top package.
-    """
-    module, path = _split(name)
-    source = f"\n{uses.module_source(module)}\n"
-    if not steps or not path:
-        return None
-    first, *rest = path
-    if not rest and (header := _header(source, first, indent="")):
-        return header
-    if rest and (found := uses.class_source(source, first)):
-        bases, body = found
-        if header := _header(body, rest[0], indent="    "):
-            return header
-        elsewhere = [f"{module}.{base}.{rest[0]}" for base in re.findall(r"\w+", bases)]
-    else:
-        elsewhere = [".".join([origin, *path]) for origin in _origins(module, source, first)]
-    return next(filter(None, (definition(each, steps - 1) for each in elsewhere)), None)
-
-
-def _split(name: str) -> tuple[str, list[str]]:
-    """Return the module in a full name, and the names that follow it."""
-    module, *path = name.split(".")
-    # A folder need not have an ``__init__.py``, so this starts from the end.
-    for length in range(len(path), 0, -1):
-        longer = ".".join([module, *path[:length]])
-        if uses.module_file(longer):
-            return longer, path[length:]
-    return module, path
-
-
-def _origins(module: str, source: str, name: str) -> Iterator[str]:
-    """Yield the engine's modules from which this one may import a name."""
-    file = uses.module_file(module)
-    package = module if file and file.stem == "__init__" else module.rpartition(".")[0]
-    for origin, names in _IMPORT.findall(source):
-        if names.startswith("*") or name in re.findall(r"\w+", names):
-            absolute = resolve_name(origin, package)
-            if absolute.partition(".")[0] == module.partition(".")[0]:
-                yield absolute
-
-
-def _header(source: str, name: str, indent: str) -> Function | None:
-    """Parse only the header of a definition. The last one counts, since overloads precede it."""
-    starts = [each.start() for each in re.finditer(rf"\n{indent}(?:async )?def {name}\b", source)]
-    if not starts:
-        return None
-    start = starts[-1]
-    while source.startswith(f"\n{indent}@", previous := source.rfind("\n", 0, start)):
-        start = previous
-    # A line within the header may end with a colon too, as in a comment.
-    for end in _HEADER_END.finditer(source, starts[-1]):
-        try:
-            return _parsed(source[start : end.start()].replace(f"\n{indent}", "\n") + ": ...")
-        except SyntaxError:
-            continue
-    return None
-
-
-def _parsed(source: str) -> Function:
-    [function] = ast.parse(source).body
-    assert isinstance(function, Function)
-    return function

@@ -2,6 +2,7 @@
 
 import logging
 import sys
+import textwrap
 
 import pytest
 
@@ -19,8 +20,8 @@ PROBLEM = "toy.core.Queue.add returns Outcome, not Verdict"
 def install(tmp_path, monkeypatch):
     """Return a function that writes the engine, given the body of its class, and other modules."""
 
-    def write(body, **modules):
-        core = "from __future__ import annotations\n\nclass Queue:\n"
+    def write(body, imports="", **modules):
+        core = f"from __future__ import annotations\n{imports}\n\nclass Queue:\n"
         core += "".join(f"    {line}\n" for line in body.splitlines())
         (tmp_path / "toy").mkdir()
         for name, text in {"__init__": "", "core": core, **modules}.items():
@@ -79,6 +80,45 @@ def test_each_form_of_a_definition_is_read(install, body, difference):
     install(body)
     expected = difference and f"toy.core.Queue.add {difference}"
     assert signatures.mismatch("toy.core.Queue.add", DECLARED["core.Queue"]) == expected
+
+
+KINDS = "class Verdict(Enum): ...\n\nclass Final(Verdict): ...\n\nclass Outcome(Enum): ..."
+HELPERS = "def kept(self) -> Verdict | Outcome: ...\ndef wrapped(self):\n    return Outcome()\n"
+
+
+@pytest.mark.parametrize(
+    ("declared", "body", "found"),
+    [
+        ("Verdict", "return Verdict.NO_TOKEN", None),
+        ("Verdict", "return Final()", None),
+        ("Verdict", "return self.kept()", None),
+        ("Verdict", "return req.verdict", None),
+        ("Verdict", "return self.add(req)", None),
+        ("Verdict", "raise NotImplementedError", None),
+        ("Verdict", "def key():\n    return 1\nreturn Verdict()", None),
+        ("Verdict", "found = None\nfound = Verdict()\nreturn found", None),
+        ("Verdict", "found = None\nfor found in req:\n    return found", None),
+        ("Verdict", "if not req:\n    req = None\nreturn req", None),
+        ("Verdict", "if req:\n    return Verdict()\nreturn Outcome.NO_TOKEN", "Outcome"),
+        ("Verdict", "found = Outcome()\nreturn found", "Outcome"),
+        ("Verdict", "return self.wrapped()", "Outcome"),
+        ("Verdict", "return False, 'why'", "tuple[bool, str]"),
+        ("Verdict", "req.append(1)", "None"),
+        ("tuple[list, list]", "work = []\nreturn work, [x for x in req]", None),
+        ("tuple[list, list]", "return [], *req", None),
+        ("tuple[list, list]", "return [], [], req", "tuple[list, list, Any]"),
+        ("tuple[list, list]", "return {}, list(req)", "tuple[dict, list]"),
+        ("list | None", "if req:\n    return\nreturn {x for x in req}", "set"),
+        ("None", "req.append(1)", None),
+        ("None", "return True", "bool"),
+    ],
+)
+@pytest.mark.parametrize("annotation", ["", " -> Any"])
+def test_a_result_without_an_annotation_is_inferred(install, annotation, declared, body, found):
+    add = f"def add(self, req){annotation}:\n{textwrap.indent(body, '    ')}"
+    install(f"{add}\n{HELPERS}", imports="from toy.kinds import *", kinds=KINDS)
+    expected = found and f"toy.core.Queue.add returns {found}, not {declared}"
+    assert signatures.mismatch("toy.core.Queue.add", [f"add(self, req) -> {declared}"]) == expected
 
 
 def test_any_of_the_signatures_of_several_releases_may_fit(install):

@@ -13,7 +13,8 @@ _COMPONENTS: Final = "srt.managers.scheduler_components"
 SIGNATURES: Final[dict[str, list[str]]] = {
     "srt.arg_groups.pd_disaggregation_hook": ["handle_pd_disaggregation(server_args, *rest)"],
     "srt.configs.model_config.ModelConfig": [
-        "from_server_args(server_args, model_path, model_revision, *, is_draft_model)",
+        "from_server_args(server_args, model_path, model_revision, *, is_draft_model)"
+        " -> ModelConfig",
         "get_total_num_kv_heads(self) -> int",
     ],
     "srt.disaggregation.base.conn.BaseKVReceiver": [
@@ -97,15 +98,17 @@ SIGNATURES: Final[dict[str, list[str]]] = {
     ],
     f"{_COMPONENTS}.weight_updater.SchedulerWeightUpdaterManager": [
         "_select_runners(self, selector) -> list[tuple[str, object]]",
-        "begin_weight_update(self, recv_req, *rest)",
+        "begin_weight_update(self, recv_req, *rest) -> BeginWeightUpdateReqOutput",
         "check_weights(self, recv_req, *rest)",
-        "end_weight_update(self, *rest)",
-        "plugin_weight_update(self, recv_req, *rest)",
+        "end_weight_update(self, *rest) -> EndWeightUpdateReqOutput",
+        "plugin_weight_update(self, recv_req, *rest) -> PluginWeightUpdateReqOutput",
         "release_memory_occupation(self, *rest)",
-        "update_weights_from_disk(self, recv_req, *rest)",
-        "update_weights_from_distributed(self, recv_req, *rest)",
-        "update_weights_from_ipc(self, recv_req, *rest)",
-        "update_weights_from_tensor(self, recv_req, *rest)",
+        "update_weights_from_disk(self, recv_req, *rest) -> UpdateWeightFromDiskReqOutput",
+        # SGLang annotates a tuple here, which it never returns.
+        "update_weights_from_distributed(self, recv_req, *rest)"
+        " -> UpdateWeightsFromDistributedReqOutput | tuple[bool, str]",
+        "update_weights_from_ipc(self, recv_req, *rest) -> UpdateWeightsFromIPCReqOutput",
+        "update_weights_from_tensor(self, recv_req, *rest) -> UpdateWeightsFromTensorReqOutput",
     ],
     "srt.managers.scheduler_pp_mixin.SchedulerPPMixin": [
         "process_decode_transfer_queue(self, release_rids, *rest) -> list | dict | None"

@@ -364,6 +364,8 @@ USES: Final[dict[str, list[Use]]] = {
             "srt.managers.io_struct:UpdateWeightsFromTensorReqInput",
             "load_format selector weight_version",
         ),
+        Use("srt.managers.io_struct:BeginWeightUpdateReqOutput", "success"),
+        Use("srt.managers.io_struct:EndWeightUpdateReqOutput", "success"),
         Use("srt.managers.io_struct:UpdateWeightsFromTensorReqOutput", "success"),
         Mention("srt.model_executor.weight_checker", "reset_tensors", since="1.0.1"),
         Mention("srt.utils.weight_checker", "reset_tensors", until="0.5.23"),
