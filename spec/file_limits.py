@@ -68,7 +68,7 @@ class Limit(NamedTuple):
 CREDENTIAL: Final = Limit("a secret or token file", 1)
 TOML: Final = Limit("a TOML file", 16, "move a long list of requests to a workload file")
 PYTHON: Final = Limit("a Python file", 4)
-SETTINGS: Final = Limit("a JSON file of settings", 16)
+SETTINGS: Final = Limit("a file of settings", 16)
 FINDING_HEADER: Final = Limit("the header of a finding", 1)
 KNOWN_FINDINGS: Final = Limit("a file of known findings", 8)
 CORPUS: Final = Limit("a corpus", 32)

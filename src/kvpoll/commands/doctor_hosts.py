@@ -11,13 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.commands.options import unwritable
+from kvpoll.commands.options import Collect, Parser, unwritable
 from kvpoll.commands.screen import Screen
 from kvpoll.commands.status import exit_status
 from kvpoll.harness.qualification.allocators import KINDS
 from kvpoll.harness.qualification.rank import PORTS, Setup
 from kvpoll.harness.qualification.report import Report, conclude
 from kvpoll.harness.qualification.server import Server, read_server
+from kvpoll.harness.qualification.server_flags import TRANSFER_FLAG, read_flags
 from kvpoll.harness.qualification.session import GPU_MIB, HOST_MIB, Session
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_host, resolve
 from kvpoll.runtime.system.own_host import own_secret
@@ -35,6 +36,7 @@ FLAGS: Final = (
     "memory",
     "kv-transfer-config",
     "disaggregation-ib-device",
+    "config",
 )
 """The flags that are valid only with --hosts."""
 
@@ -48,7 +50,7 @@ MIB_MAX: Final = 16_384
 REPORT: Final = "kvpoll-doctor-ROLE.json"
 
 
-def add(parser: argparse.ArgumentParser) -> None:
+def add(parser: Parser) -> None:
     """Declare --hosts and its options."""
     parser.add_argument(
         "--hosts",
@@ -62,10 +64,15 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--kv-transfer-config",
         metavar="JSON",
-        help="with --hosts: as given to vLLM (SGLang's KVPOLL_OPTIONS is read)",
+        action=Collect,
+        help="with --hosts: as given to vLLM, also with dots (SGLang's KVPOLL_OPTIONS is read)",
     )
+    parser.spellings["kv_transfer_config"] = TRANSFER_FLAG
     parser.add_argument(
         "--disaggregation-ib-device", metavar="NICS", help="with --hosts: as given to SGLang"
+    )
+    parser.add_argument(
+        "--config", metavar="FILE", type=Path, help="with --hosts: the server's YAML file of flags"
     )
     parser.add_argument(
         "--memory",
@@ -189,9 +196,10 @@ def _setup(arguments: argparse.Namespace, role: str, host: str, is_alone: bool) 
         "secret_file": str(arguments.secret_file or ""),
     }
     flags = {name: value for name, value in flags.items() if value}
-    server = read_server(
-        arguments.kv_transfer_config, arguments.disaggregation_ib_device, flags, host
+    own_flags = read_flags(
+        arguments.kv_transfer_config or (), arguments.disaggregation_ib_device, arguments.config
     )
+    server = read_server(own_flags, flags, host)
     transport = server.options["transport"]
     secret_file = server.options.get("secret_file")
     if transport not in _between_hosts():

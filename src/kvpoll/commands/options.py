@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import tempfile
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -55,12 +56,28 @@ class _Store(argparse.Action):
         setattr(namespace, self.dest, values)
 
 
+class Collect(argparse.Action):
+    """Appends an option as it was typed, with its value."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: Any,
+        option_string: str | None = None,
+    ) -> None:
+        """Leave the default alone, which all parses share."""
+        earlier = getattr(namespace, self.dest) or []
+        setattr(namespace, self.dest, [*earlier, (option_string, values)])
+
+
 class Parser(argparse.ArgumentParser):
     """A parser that raises BadInput with the nearest valid name instead of exiting.
 
     * notes: a subcommand's own epilog, without the examples and exit statuses that are added to it.
     * exit_status: a subcommand's own paragraph on its exit status, if the usual one does not fit.
     * overridden: a warning for each value that a repeated option has replaced.
+    * spellings: by the ``dest`` of a ``Collect`` option, a pattern for its further names.
     """
 
     notes = ""
@@ -70,7 +87,15 @@ class Parser(argparse.ArgumentParser):
         super().__init__(allow_abbrev=False, **options)
         self.given: dict[argparse.Action, Any] = {}
         self.overridden: list[str] = []
+        self.spellings: dict[str, re.Pattern[str]] = {}
         self.register("action", None, _Store)
+
+    def accept_spellings(self, words: Sequence[str]) -> None:
+        """Declare the options among these words that match ``spellings``."""
+        for name in {word.partition("=")[0] for word in words} - {*self._option_string_actions}:
+            for dest, pattern in self.spellings.items():
+                if pattern.fullmatch(name):
+                    self.add_argument(name, dest=dest, action=Collect, help=argparse.SUPPRESS)
 
     def error(self, message: str) -> NoReturn:
         """Raise BadInput instead of printing the usage and exiting."""

@@ -247,6 +247,7 @@ def read(words: Sequence[str]) -> argparse.Namespace:
     """Parse one command line that starts with its subcommand. Raises BadInput."""
     verb, *rest = words
     parser = parser_of(verb)
+    parser.accept_spellings(rest)
     arguments, unknown = parser.parse_known_args(rest)
     if unknown:
         given = unknown[0].partition("=")[0]

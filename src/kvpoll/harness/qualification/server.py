@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from kvpoll.engines import recipes
 from kvpoll.engines.vllm import transfer_config
+from kvpoll.harness.qualification.server_flags import ServerFlags
 from kvpoll.runtime.system.addresses import WILDCARDS, advertised, is_loopback
 from kvpoll.spec.source import BadInput
 
@@ -27,20 +28,20 @@ class Server(NamedTuple):
     warnings: list[str]
 
 
-def read_server(
-    vllm_config: str | None, ib_device: str | None, flags: Mapping[str, Any], address: str
-) -> Server:
+def read_server(own_flags: ServerFlags, flags: Mapping[str, Any], address: str) -> Server:
     """The server on this host, from vLLM's ``--kv-transfer-config`` or SGLang's variable.
 
     Raises BadInput.
 
+    * own_flags: those that the server gets too.
     * flags: options from the command line, which take precedence.
     * address: this host's in ``--hosts``.
     """
+    vllm_config, ib_device = own_flags
     if vllm_config is not None:
         engine = "vllm"
         source = "--kv-transfer-config"
-        given = _vllm_options(recipes.json_object(vllm_config, source))
+        given = _vllm_options(vllm_config)
     elif recipes.VARIABLE in os.environ:
         engine = "sglang"
         source = recipes.VARIABLE
