@@ -14,6 +14,10 @@ SHOWN_BY = {
 }
 """A seed and a path on which 0.10.0 has each of its faults."""
 
+HUNG_PREFILL = 48
+HUNG_DECODE = 43
+"""Seeds in which an engine is lost while its connections stay open."""
+
 LIBRARIES = [name for name, path in PATHS.items() if path.needs == "libraries"]
 
 
@@ -23,6 +27,9 @@ LIBRARIES = [name for name, path in PATHS.items() if path.needs == "libraries"]
         *SHOWN_BY.values(),
         pytest.param(38, "shm", marks=pytest.mark.slow),
         pytest.param(15, "tcp", marks=pytest.mark.slow),
+        pytest.param(HUNG_PREFILL, "tcp", marks=pytest.mark.slow),
+        pytest.param(HUNG_DECODE, "tcp", marks=pytest.mark.slow),
+        pytest.param(HUNG_PREFILL, "mooncake-sends", marks=pytest.mark.engines),
         *(pytest.param(3, path, marks=pytest.mark.engines) for path in LIBRARIES),
     ],
 )

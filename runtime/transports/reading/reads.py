@@ -189,7 +189,8 @@ class Reader:
     # -- agents
 
     def departed(self, node: str, epoch: int) -> None:
-        """Release the memory of a prefill instance that is lost or has exited."""
+        """Release all that is kept for a prefill instance that is lost or has exited."""
+        self.receiver.disconnect(node, epoch)
         with self._lock:
             for known in self._peers.values():
                 for route, peer in known.items():

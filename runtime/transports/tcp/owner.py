@@ -206,6 +206,16 @@ class Receiver:
         for lane in lanes:
             lane.stop_placing(incarnation)
 
+    def disconnect(self, node: str, epoch: int) -> None:
+        """End the connections of a writer's instance. It does not wait.
+
+        A writer that hangs would otherwise keep its lanes, and what they have mapped.
+        """
+        with self._lock:
+            lanes = [lane for lane in self._lanes.get(node, ()) if lane.epoch == epoch]
+        for lane in lanes:
+            lane.end(limit_s=0)
+
     def close(self, limit_s: float, memory: object = None) -> None:
         """End all connections, and then the listener.
 

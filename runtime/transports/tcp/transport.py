@@ -547,6 +547,11 @@ class TcpTransport(PostingTransport[TcpPeer]):
             self._receiver.revoke(incarnation)
         return True
 
+    def disconnect(self, node: str, epoch: int) -> None:
+        super().disconnect(node, epoch)
+        if self._receiver is not None:
+            self._receiver.disconnect(node, epoch)
+
     def _close(self) -> None:
         self._end_peers(_LINGER_S, CLOSE_LIMIT_S)
         if self._receiver is not None:

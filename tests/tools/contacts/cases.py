@@ -82,12 +82,14 @@ class Restart(NamedTuple):
     * is_killed: otherwise it closes its endpoints.
     * is_noticed: the successor starts only once the other side has released all of it.
     * keeps_ports: the successor listens where it did.
+    * hangs: it is paused, with its connections open, until the other side has released all of it.
     """
 
     side: Literal["prefill", "decode"]
     is_killed: bool
     is_noticed: bool
     keeps_ports: bool
+    hangs: bool = False
 
 
 class Round(NamedTuple):
@@ -136,7 +138,7 @@ def case_of(seed: int) -> Case:
     is_mla = rng.random() < 0.5
     hosts = HOSTS if rng.random() < 0.3 else HOSTS[:1]
     count = rng.randint(1, 3)
-    return Case(
+    case = Case(
         is_mla=is_mla,
         prefill=prefill,
         decode=decode,
@@ -148,6 +150,14 @@ def case_of(seed: int) -> Case:
         heartbeat_s=rng.choice(HEARTBEATS_S),
         moves=rng.random() < 0.3,
     )
+    return case._replace(rounds=tuple(_with_hang(rng, each) for each in case.rounds))
+
+
+def _with_hang(rng: Random, each: Round) -> Round:
+    restart = each.restart
+    if restart is None or not (restart.is_killed and restart.is_noticed):
+        return each
+    return each._replace(restart=restart._replace(hangs=rng.random() < 0.5))
 
 
 def _round(rng: Random, number: int, prefill: Shape, decode: Shape, is_last: bool) -> Round:

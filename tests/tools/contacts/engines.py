@@ -39,6 +39,9 @@ NUMBERS: Final = {
 LIMIT_S: Final = 120.0
 SUCCESS: Final = "Success"
 
+HUNG_AFTER_S: Final = 8.0
+"""The silence after which a peer is lost, in a case in which one hangs."""
+
 THREADS_FOR_PEERS: Final = ("-to-", "-lane")
 """The name of a thread that belongs to one peer has one of these."""
 
@@ -95,7 +98,7 @@ class Engine:
             port=start.ports[index],
             transport=start.path.transport,
             options=options,
-            numbers=NUMBERS | {"heartbeat_interval_s": start.case.heartbeat_s},
+            numbers=_numbers(start.case),
             **of_rank,
         )
 
@@ -264,6 +267,13 @@ def _kv(layout: Layout, room: int, pages: Sequence[int]) -> list[tuple[Any, int,
             kv = np.broadcast_to(1 + values % 255, layout.page_shape).astype(np.uint8)
             found.append((plane, page, kv.ravel()))
     return found
+
+
+def _numbers(case: Case) -> dict[str, float]:
+    numbers = NUMBERS | {"heartbeat_interval_s": case.heartbeat_s}
+    if any(each.restart and each.restart.hangs for each in case.rounds):
+        numbers["heartbeat_max_silent"] = round(HUNG_AFTER_S / case.heartbeat_s)
+    return numbers
 
 
 def _mappings() -> int:

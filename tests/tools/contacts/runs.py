@@ -134,11 +134,15 @@ class Run(ExitStack):
         ports = ending.call("ports")
         if not restart.is_killed:
             ending.call("close")
-        ending.kill()
+        if restart.hangs and isinstance(ending, Worker):
+            ending.pause()
+        else:
+            ending.kill()
         if restart.is_noticed:
             kept = self._lasting(lambda: other.call("kept_for_peers") + other.call("troubles"))
             if kept:
                 return Problem(f"{other_side} keeps a {restart.side} that is gone", str(kept))
+        ending.kill()
         if restart.side == "prefill":
             self._case = self._case.after_restart()
         if not is_last:
