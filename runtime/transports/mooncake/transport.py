@@ -21,8 +21,9 @@ Mooncake's limits, and how this transport handles them:
   crashes the process. So that port is taken away first. After a cut the destructor waits over 10 s
   for its queue pairs, so it is run without the GIL. It also joins workers that reconnect after a
   failure, and wait a minute for a paused peer. So those connections are ended.
-- Over TCP it reconnects by itself, and names no instance, so a write that was paused can reach
-  decode's successor. So there prefill sends the KV as kvpoll's tcp does, which also takes less CPU.
+- It reconnects by itself, and knows a peer only by its address, so a write that was paused can
+  reach decode's successor. So decode reads. Over TCP prefill sends the KV instead, as kvpoll's tcp
+  does, which takes less CPU.
 - The first write to an owner fetches its segment under a lock that every write takes, for up to a
   minute if the owner drops packets. So the segment is fetched before, by a call without that lock.
 - It never closes a connection to an owner, and never notices that a writer's host has vanished. So
@@ -238,13 +239,18 @@ class MooncakeTransport(TwoPathTransport):
         return has_no_other or "MC_FORCE_TCP" in os.environ
 
     def _write_hazard(self) -> str | None:
-        if not self._uses_tcp():
-            return None
-        return "Mooncake has only TCP, over which a write could reach a restarted decode"
+        if self._uses_tcp():
+            return "Mooncake has only TCP, over which a write could reach a restarted decode"
+        return "Mooncake's retry of a write could reach a restarted decode"
 
     def _reason_to_send(self) -> str | None:
         is_free_to_choose = self.may_send and not self.always_reads and self._mapper is None
-        return self._write_hazard() if is_free_to_choose else None
+        return self._write_hazard() if is_free_to_choose and self._uses_tcp() else None
+
+    @property
+    def keeps_read_state(self) -> bool:
+        # Over RDMA it maps nothing, and its own table of queue pairs is bounded.
+        return self._uses_tcp() or self._mapper is not None
 
     def _uses_nvlink(self) -> bool:
         is_asked = any(map(self._is_selected, NVLINK))

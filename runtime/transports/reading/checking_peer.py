@@ -50,6 +50,8 @@ class ReadSource(MappingSource, Protocol):
     leak: str
     read_bytes_min: int
 
+    @property
+    def keeps_read_state(self) -> bool: ...
     def reading_agent(self, generation: int, maps: bool = True) -> Agent: ...
     def mapping_key(self, body: Any, generation: int) -> str | None: ...
     def sample_space(self, nbytes: int) -> Region: ...
@@ -252,7 +254,7 @@ class CheckingPeer(AgentPeer):
             self.close()
             self._is_retired = True
             # UCX keeps the sockets and mappings of a test that has failed or got no answer.
-            self.on_retired(self.transport.keeps_connections or self.open_tests > 0)
+            self.on_retired(self.transport.keeps_read_state or self.open_tests > 0)
             # With this answer, prefill repeats an offer that has just arrived. A new peer takes it.
             self.end(UNCHECKED)
         super()._idle()

@@ -213,6 +213,11 @@ class TwoPathTransport(AgentTransport):
         """Return where decode takes offers and the fallback's bytes, given its usual address."""
         return advertised
 
+    @property
+    def keeps_read_state(self) -> bool:
+        """Whether an agent keeps sockets or mappings of a prefill that is gone, for good."""
+        return False
+
     def reading_agent(self, generation: int, maps: bool = True) -> Agent:
         """Return the agent through which a generation reads. May block. Raises TransportError."""
         return self.agents[generation]

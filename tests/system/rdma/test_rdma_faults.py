@@ -18,12 +18,19 @@ from system.rdma.rdma_hosts import NUMBERS, WHOLE, Engine, Group, RdmaNetwork
 LONG = 300
 PAGE_BYTES = Engine.layout.kv_bytes // Engine.layout.pages
 
+OPTIONS = {
+    ("nixl", False): {},
+    ("nixl", True): {"reads": True, "progress_thread": False},
+    ("mooncake", False): {"reads": False},
+    ("mooncake", True): {"reads": None},
+}
+"""By transport and by whether decode reads. Mooncake does so by default."""
+
 
 class Pair:
     def __init__(self, network: RdmaNetwork, transport: str, path: str = "") -> None:
-        self.options = {"reads": True} if path else {}
-        if path and transport == "nixl":
-            self.options["progress_thread"] = False
+        self.reads = bool(path)
+        self.options = OPTIONS[transport, self.reads]
         self.transport, self.prefill, self.decode = (
             transport,
             network.add_host(),
@@ -107,12 +114,12 @@ def pair(shared_pair: Pair) -> Iterator[Pair]:
 def test_the_guide_moves_the_bytes_over_rdma(pair: Pair) -> None:
     pair.start()
     pair.serve(LONG)
-    assert pair.decode.call("protections") == {"reads" if pair.options else "generations"}
-    assert pair.decode.call("ways") == {"reads" if pair.options else "writes"}
+    assert pair.decode.call("protections") == {"reads" if pair.reads else "generations"}
+    assert pair.decode.call("ways") == {"reads" if pair.reads else "writes"}
 
 
 def test_nixl_reads_over_rdma_from_a_prefill_that_it_must_not_map(pair: Pair) -> None:
-    if pair.transport != "nixl" or not pair.options:
+    if pair.transport != "nixl" or not pair.reads:
         pytest.skip("a fallback of nixl's reads")
     pair.start("prefill", "decode")
     pair.decode.call("forbid_mappings")
@@ -122,7 +129,7 @@ def test_nixl_reads_over_rdma_from_a_prefill_that_it_must_not_map(pair: Pair) ->
 
 
 def test_nixl_without_a_progress_thread_on_prefill_as_on_a_gpu(pair: Pair) -> None:
-    if pair.transport != "nixl" or pair.options:
+    if pair.transport != "nixl" or pair.reads:
         pytest.skip("an option of nixl, which all tests of its reads have")
     pair.start(progress_thread=False)
     pair.serve(LONG)
@@ -163,6 +170,17 @@ def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
     assert pair.end_of(room) != "ok"
     settled(pair.decode)
     pair.recovers()
+
+
+def test_a_prefill_that_is_lost_while_idle_costs_decode_no_new_agent(pair: Pair) -> None:
+    pair.start("prefill", "decode")
+    pair.serve(3)
+    pair.prefill.kill()
+    until(lambda: not pair.decode.call("ways"), "the loss of prefill")
+    time.sleep(3 * NUMBERS["drain_timeout_s"])
+    pair.start("prefill")
+    pair.recovers()
+    assert pair.decode.call("generation") == 0
 
 
 @NEEDS_SWITCH
@@ -247,7 +265,7 @@ def test_the_carrier_is_lost_until_decode_wants_to_fence(pair: Pair) -> None:
 
 @NEEDS_SWITCH
 def test_control_without_the_fence_a_paused_writer_overwrites_freed_pages(pair: Pair) -> None:
-    if pair.options:
+    if pair.reads:
         pytest.skip("reads need the fence")
     pause_the_writer_until_its_request_fails(pair, fence=False)
     until(lambda: pair.decode.call("health")["waiting_for"], "the quarantine")

@@ -48,8 +48,8 @@ class AlikeNetwork(RdmaNetwork):
     host = AlikeHost
 
 
-def start(host, side, transport):
-    host.start(side, transport, numbers=NUMBERS | PATIENT, limits={}, options=DEFAULT)
+def start(host, side, transport, options):
+    host.start(side, transport, numbers=NUMBERS | PATIENT, limits={}, options=options)
 
 
 def serve(prefill, decode, room):
@@ -60,20 +60,20 @@ def serve(prefill, decode, room):
     assert packets() > before
 
 
-def pause_a_write_for_a_restart(network, transport):
+def pause_a_write_for_a_restart(network, transport, way, options=DEFAULT):
     """Return the hosts of prefill and of the successor, after the write has ended."""
     prefill, decode = network.add_host(), network.add_host()
     decode.sh(END_SOCKETS_SOON)
-    start(prefill, "prefill", transport)
-    start(decode, "decode", transport)
+    start(prefill, "prefill", transport, options)
+    start(decode, "decode", transport, options)
     serve(prefill, decode, room=1)
-    assert decode.call("ways") == {"writes"}
+    assert decode.call("ways") == {way}
     port = decode.call("handshake_port")
 
     prefill.call("admit", {2: 3}, True)
     decode.call("admit", {2: 3})
     until(lambda: prefill.call("poll", 2) == "WaitingForInput", "decode's pages")
-    prefill.call("pause_inside_next_write")
+    prefill.call("pause_inside_next_write" if way == "writes" else "pause_inside_next_frame")
     prefill.call("send_held", 2)
     until(lambda: processes.is_paused(prefill.worker.pid), "prefill's pause")
 
@@ -81,7 +81,7 @@ def pause_a_write_for_a_restart(network, transport):
         decode.kill()
         decode.sh(AWAIT_FREE_PORTS)
         decode.start(
-            "decode", transport, numbers=NUMBERS, limits={}, options=DEFAULT, skips_check=True
+            "decode", transport, numbers=NUMBERS, limits={}, options=options, skips_check=True
         )
         if decode.call("handshake_port") == port:
             break
@@ -95,7 +95,14 @@ def pause_a_write_for_a_restart(network, transport):
 
 def test_a_paused_nixl_write_does_not_reach_a_successor():
     with AlikeNetwork() as network:
-        prefill, successor = pause_a_write_for_a_restart(network, "nixl")
+        prefill, successor = pause_a_write_for_a_restart(network, "nixl", "writes")
+        assert successor.call("changed_bytes") == 0
+        serve(prefill, successor, room=3)
+
+
+def test_under_the_defaults_no_mooncake_transfer_reaches_a_successor():
+    with AlikeNetwork() as network:
+        prefill, successor = pause_a_write_for_a_restart(network, "mooncake", "reads")
         assert successor.call("changed_bytes") == 0
         serve(prefill, successor, room=3)
 
@@ -103,5 +110,5 @@ def test_a_paused_nixl_write_does_not_reach_a_successor():
 def test_a_paused_mooncake_write_reaches_a_successor_that_has_no_record_of_its_ports():
     """Mooncake retries the write with the keys of whoever listens on that port now."""
     with AlikeNetwork() as network:
-        _, successor = pause_a_write_for_a_restart(network, "mooncake")
+        _, successor = pause_a_write_for_a_restart(network, "mooncake", "writes", {"reads": False})
         assert successor.call("changed_bytes") > 0

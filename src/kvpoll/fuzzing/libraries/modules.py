@@ -58,7 +58,7 @@ def _adapt_kvpoll() -> None:
     vars(transport).update(open_interfaces=list)
     vars(stalled).update(open_files=set)
     vars(agent).update(listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
-    # Mooncake writes as over RDMA, so that the library's faults reach the KV.
+    # Mooncake writes as with reads=false, so that the library's faults reach the KV.
     setattr(transport.MooncakeTransport, "_write_hazard", lambda _: None)  # noqa: B010
     # Each virtual process counts as a host, and the cache would show it the locks of the others.
     vars(own_host)["_life"] = inspect.unwrap(own_host._life)
