@@ -7,4 +7,5 @@ Read the files in this order:
 * ``run_document``, ``shrunk_text``: a run as a scenario file that repeats it.
 * ``steps``, ``symptoms``: a run's events and a violation, in words. ``cause_text``: its cause.
 * ``catalogue``: the known races. ``race_search`` finds one by a description, with ``text_index``.
+* ``guides``: where that search leads if a symptom is no race.
 """

@@ -2,6 +2,9 @@
 
 Two searches are combined. The literal one finds identifiers and parts of words. The ranked one
 (``text_index``) also finds other forms of a word, and the synonyms in ``race_search.toml``.
+
+Some race always shares a few words with a description. So the races compete with the ``guides``,
+and none is likely if a guide fits about as well.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvpoll.sim.outcomes.catalogue import Race
+from kvpoll.sim.outcomes.guides import Guide, known_guides
 from kvpoll.sim.outcomes.symptoms import in_words
 from kvpoll.sim.outcomes.text_index import Hit, TextIndex, Vocabulary, Word
 from kvpoll.spec.invariants import INVARIANTS
@@ -31,6 +35,9 @@ The strength of a hit is its score times its coverage. reports/results/diagnosis
 were chosen.
 """
 
+GUIDE_STRENGTH: Final = 0.4
+"""A guide is shown from this strength on, if it also has ``LIKELY_SHARE`` of the best one."""
+
 _REPORT: Final = re.compile(r"\S*\d{4,}\S*")
 """A word with the number of an issue or pull request."""
 
@@ -41,11 +48,15 @@ class Ranking(NamedTuple):
     * matches: the races that have every word, in some form or as a synonym.
     * nearest: races that have only some of the words.
     * likely: those of both kinds that have enough of the description's rarer words.
+    * guides: what else the description may be about.
+    * is_no_race: the first guide fits better than any race.
     """
 
     matches: list[Race]
     nearest: list[Race]
     likely: Sequence[Race] = ()
+    guides: Sequence[Guide] = ()
+    is_no_race: bool = False
 
 
 def literal_matches(races: Sequence[Race], words: Sequence[str]) -> list[Race]:
@@ -63,7 +74,10 @@ def search(races: Sequence[Race], words: Sequence[str]) -> Ranking:
         # A race with a similar name or number is of no use to someone who asks for this one.
         return Ranking(matches=literal, nearest=[])
 
-    hits = _hits(races, description)
+    lexicon = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+    vocabulary = Vocabulary(lexicon["stop_words"], lexicon["synonyms"])
+    documents = [_document_of(race, vocabulary, lexicon["keywords"]) for race in races]
+    hits = TextIndex(documents).search(vocabulary.words(description))
     matches = []
     partial_matches = []
     for hit in hits:
@@ -79,17 +93,34 @@ def search(races: Sequence[Race], words: Sequence[str]) -> Ranking:
     nearest = partial_matches[:free_places]
 
     first_answers = (matches + nearest)[:ANSWERS_MIN]
-    strong_races = [races[hit.document] for hit in _strong_hits(hits)]
-    likely = [race for race in first_answers if race in strong_races]
-    return Ranking(matches=matches, nearest=nearest, likely=likely)
+    strong_races = [races[hit.document] for hit in _strong_hits(hits, LIKELY_STRENGTH)]
+    guides, is_no_race = _guides(documents, vocabulary, description)
+    likely = [] if guides else [race for race in first_answers if race in strong_races]
+    return Ranking(matches, nearest, likely, guides, is_no_race)
 
 
-def _strong_hits(hits: list[Hit]) -> list[Hit]:
-    """Return the hits that are strong enough for a likely race."""
+def _guides(
+    races: list[list[Word]], vocabulary: Vocabulary, description: str
+) -> tuple[list[Guide], bool]:
+    """Return the guides that fit about as well as any race, and whether one fits best.
+
+    This has its own index, so that a new guide cannot change the order of the races.
+    """
+    guides = known_guides()
+    texts = [vocabulary.words(f"{each.symptom} {each.keywords}") * TITLE_WEIGHT for each in guides]
+    hits = TextIndex([*texts, *races]).search(vocabulary.words(description))
+    best = [hit.document for hit in _strong_hits(hits, GUIDE_STRENGTH)]
+    fitting = [guides[document] for document in best if document < len(guides)]
+    return fitting, bool(fitting) and best[0] < len(guides)
+
+
+def _strong_hits(hits: list[Hit], strength_min: float) -> list[Hit]:
+    """Return the hits that have this strength and are near the best, strongest first."""
     strengths = {hit: hit.score * hit.coverage for hit in hits}
     best_strength = max(strengths.values(), default=0.0)
-    threshold = max(LIKELY_STRENGTH, LIKELY_SHARE * best_strength)
-    return [hit for hit in hits if strengths[hit] >= threshold]
+    threshold = max(strength_min, LIKELY_SHARE * best_strength)
+    strong = [hit for hit in hits if strengths[hit] >= threshold]
+    return sorted(strong, key=lambda hit: -strengths[hit])
 
 
 def _is_identifier(word: str, races: Sequence[Race]) -> bool:
@@ -99,14 +130,6 @@ def _is_identifier(word: str, races: Sequence[Race]) -> bool:
     if "-" not in word:
         return False  # A name such as that of the message `aborted` is also a plain word.
     return any(word == race.name or word in race.logs for race in races)
-
-
-def _hits(races: Sequence[Race], description: str) -> list[Hit]:
-    """Search the races' texts. A hit's ``document`` is the index of its race."""
-    lexicon = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    vocabulary = Vocabulary(lexicon["stop_words"], lexicon["synonyms"])
-    documents = [_document_of(race, vocabulary, lexicon["keywords"]) for race in races]
-    return TextIndex(documents).search(vocabulary.words(description))
 
 
 def _document_of(race: Race, vocabulary: Vocabulary, keywords: Mapping[str, str]) -> list[Word]:

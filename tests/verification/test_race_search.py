@@ -2,6 +2,7 @@
 
 import functools
 import json
+import re
 import tomllib
 from collections import Counter
 from pathlib import Path
@@ -12,6 +13,7 @@ from support import processes
 from kvpoll.cli import main
 from kvpoll.sim.outcomes import race_search
 from kvpoll.sim.outcomes.catalogue import known_races
+from kvpoll.sim.outcomes.guides import known_guides
 from kvpoll.spec.protocol import load
 
 DESCRIPTIONS = tomllib.loads(Path(__file__).with_name("race_descriptions.toml").read_text())
@@ -106,7 +108,7 @@ def test_a_log_line_or_an_unrelated_word_gets_no_race(searched, text):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("searched")
-@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 15, 3), ("held_out", 4, 5)])
+@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 15, 2), ("held_out", 4, 5)])
 def test_likely_races_for_real_titles(capsys, half, right, wrong):
     """These counts are the figures in reports/results/diagnosis.md."""
     counts = Counter()
@@ -125,6 +127,33 @@ def test_likely_races_for_real_titles(capsys, half, right, wrong):
     print(counts)
     assert counts["likely, and right"] >= right
     assert counts["likely, but another"] + counts["likely, but none fits"] <= wrong
+
+
+@pytest.mark.slow
+def test_a_symptom_that_fits_no_race_leads_to_a_guide():
+    """These counts are the figures in reports/results/diagnosis.md."""
+    symptoms = tomllib.loads(Path(__file__).with_name("other_symptoms.toml").read_text())
+    found = {text: race_search.search(races(), [text]) for text in symptoms}
+    misled = [text for text, ranking in found.items() if ranking.likely]
+    guided = [text for text in found if {g.name for g in found[text].guides} & {*symptoms[text]}]
+    assert len(misled) <= 1, misled
+    assert len(guided) >= 43, symptoms.keys() - guided
+
+
+@pytest.mark.usefixtures("searched")
+def test_dropped_parameters_lead_to_the_check_of_the_pair(capsys):
+    main(["list", "races", "the proxy does not pass kv_transfer_params to decode"])
+    printed = capsys.readouterr().out
+    assert printed.startswith("This is probably no race") and "kvpoll doctor --pair" in printed
+    assert "Likely races" not in printed
+
+
+@pytest.mark.parametrize("guide", known_guides(), ids=lambda guide: guide.name)
+def test_a_guide_names_a_page_of_the_manual(guide):
+    page, _, anchor = guide.page.partition("#")
+    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
+    headings = re.findall(r"^#+ (.*)", text.lower().replace(".", ""), re.MULTILINE)
+    assert anchor in ["", *(heading.replace(" ", "-") for heading in headings)]
 
 
 @pytest.mark.usefixtures("searched")

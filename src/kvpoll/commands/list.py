@@ -179,11 +179,12 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     if as_json:
         answer["nearest"] = [race.as_json() for race in nearest_races]
         answer["likely"] = [race.as_json() for race in ranking.likely]
+        answer["guides"] = [guide.as_json() for guide in ranking.guides]
         answer["scenarios"] = [fault.as_json() for fault in faults]
         screen.json(answer)
     elif logs.is_empty:
         # A few words that match are a search. Anything longer may be a pasted log.
-        is_found = ranking.matches or ranking.likely or faults
+        is_found = ranking.matches or ranking.likely or ranking.guides or faults
         is_search = is_found and len(" ".join(words)) <= SEARCH_CHARACTERS_MAX
         if words and not literal and not is_search:
             screen.say("Found no log file and no known transfer error in these words.")
@@ -193,6 +194,7 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     else:
         list_logs.show(logs, races, screen)
         _show_nearest(nearest_races, ranking, screen)
+        _show_guides(ranking, screen)
     return HOLDS
 
 
@@ -215,12 +217,30 @@ def _show_single_faults(faults: list[Race], screen: Screen, *, with_cause: bool)
 def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
     from kvpoll.sim.outcomes.race_search import ANSWERS_MIN
 
+    if ranking.is_no_race:
+        _show_guides(ranking, screen)
     if words and not ranking.matches and not ranking.likely:
         screen.wrap("No race matches all these words.")
     described = ANSWERS_MIN if words else 0
     for place, race in enumerate(ranking.matches):
         _show_race(race, screen, with_cause=place < described)
     _show_nearest(ranking.nearest, ranking, screen)
+    if not ranking.is_no_race:
+        _show_guides(ranking, screen)
+    if words and not (ranking.matches or ranking.likely or ranking.guides):
+        screen.wrap(
+            "If none fits, give the servers' logs to `kvpoll list races`, or check the servers "
+            "with `kvpoll doctor --pair`. See docs/troubleshooting.md"
+        )
+
+
+def _show_guides(ranking: Ranking, screen: Screen) -> None:
+    if ranking.guides:
+        screen.say(f"This {'is probably' if ranking.is_no_race else 'may also be'} no race:\n")
+    for guide in ranking.guides:
+        screen.wrap(f"{guide.name}: {guide.symptom}", 0, 4, "bold")
+        screen.wrap(guide.advice, 4, 4)
+        screen.say(f"    {guide.page}\n")
 
 
 def _show_nearest(races: list[Race], ranking: Ranking, screen: Screen) -> None:
@@ -232,7 +252,7 @@ def _show_nearest(races: list[Race], ranking: Ranking, screen: Screen) -> None:
         if section:
             screen.say(heading)
         for race in section:
-            _show_race(race, screen, with_cause=True)
+            _show_race(race, screen, with_cause=not ranking.is_no_race)
 
 
 def _show_race(race: Race, screen: Screen, *, with_cause: bool) -> None:
