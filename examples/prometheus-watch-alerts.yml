@@ -14,7 +14,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "The transfers of {{ $labels.prefill }} keep failing ({{ $labels.cause }}); kvpoll validate has the remedy"
+          summary: "The requests of {{ $labels.prefill }} get no KV ({{ $labels.cause }}); kvpoll validate has the remedy"
 
       - alert: KvpollWatchSilentRank
         expr: kvpoll_watch_silent_rank_request_age_seconds < 300
@@ -29,6 +29,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A transfer on {{ $labels.server }} hangs, or the server is overloaded"
+
+      - alert: KvpollWatchSlowPair
+        expr: kvpoll_watch_slow_seconds > 300
+        labels: { severity: warning }
+        annotations:
+          summary: "The transfers from {{ $labels.prefill }} to {{ $labels.decode }} have been slow for {{ $value | humanizeDuration }}"
 
       # A client that leaves at the wrong moment leaks one room, which is not worth an alert.
       - alert: KvpollWatchRuleBroken

@@ -1,7 +1,7 @@
 # Input of `promtool test rules`: one sample a minute, and the alerts that must fire.
 rule_files: [../../examples/prometheus-watch-alerts.yml]
 tests:
-  - name: a restart of the watcher, an old incident, a short wait and a leaked room raise nothing
+  - name: a restart of the watcher, an old incident, a short wait, a short slowdown and a leaked room raise nothing
     interval: 1m
     input_series:
       - { series: 'up{job="kvpoll-watch"}', values: 1x5 0 1x20 }
@@ -10,6 +10,7 @@ tests:
       - { series: 'kvpoll_watch_finding_age_seconds{harm="likely",kind="stale_read"}', values: 5000+60x26 }
       - { series: 'kvpoll_watch_finding_age_seconds{harm="none",kind="room_recreated"}', values: 10x26 }
       - { series: 'kvpoll_watch_longest_wait_seconds{server="d"}', values: 30x26 }
+      - { series: 'kvpoll_watch_slow_seconds{prefill="p",decode="d"}', values: 0+60x3 stale }
       - { series: 'kvpoll_watch_silent_rank_request_age_seconds{server="p"}', values: 900+60x26 }
     promql_expr_test:
       - { expr: 'max_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 25m, exp_samples: [] }
@@ -23,6 +24,7 @@ tests:
       - { series: 'kvpoll_watch_outage{prefill="p",cause="session-failed"}', values: 1x5 stale }
       - { series: 'kvpoll_watch_silent_rank_request_age_seconds{server="p"}', values: 0x5 60+60x15 }
       - { series: 'kvpoll_watch_longest_wait_seconds{server="d"}', values: 60+60x4 stale }
+      - { series: 'kvpoll_watch_slow_seconds{prefill="p",decode="d"}', values: 120+60x5 stale }
       - { series: 'kvpoll_watch_hole_age_seconds{kind="gap"}', values: 0+60x20 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
@@ -32,6 +34,7 @@ tests:
           - { labels: '{alertname="KvpollWatchOutage"}', value: 1 }
           - { labels: '{alertname="KvpollWatchSilentRank"}', value: 1 }
           - { labels: '{alertname="KvpollWatchLongWait"}', value: 1 }
+          - { labels: '{alertname="KvpollWatchSlowPair"}', value: 1 }
           - { labels: '{alertname="KvpollWatchRuleBroken"}', value: 1 }
           - { labels: '{alertname="KvpollWatchBlind"}', value: 1 }
       - { expr: ALERTS, eval_time: 16m, exp_samples: [] }
@@ -40,7 +43,7 @@ tests:
         alertname: KvpollWatchOutage
         exp_alerts:
           - exp_labels: { severity: critical, prefill: p, cause: session-failed }
-            exp_annotations: { summary: The transfers of p keep failing (session-failed); kvpoll validate has the remedy }
+            exp_annotations: { summary: The requests of p get no KV (session-failed); kvpoll validate has the remedy }
 
   - name: a watcher that was never scraped
     interval: 1m

@@ -6,6 +6,7 @@ import numpy as np
 
 from kvpoll.engines.watch.checks import Recordings
 from kvpoll.engines.watch.checks.files import Source, read_header
+from kvpoll.engines.watch.recorder.events import Sample
 from kvpoll.engines.watch.recorder.files import Files
 from kvpoll.engines.watch.recorder.sglang_events import SglangEvents
 from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
@@ -35,6 +36,7 @@ class Recorded:
     """One rank. A story gives true times, and the rank records them on its own clock.
 
     began_t: the true time at which its clock is 0. speed: of that clock.
+    state: what its scheduler does, or None if that is not recorded.
     """
 
     def __init__(self, folder, role, events, began_t=0.0, speed=1.0, **header):
@@ -49,6 +51,7 @@ class Recorded:
         }
         self.files = Files(folder, Header(**fields | header))
         self.events = events
+        self.state = None
         self._began_t = began_t
         self._speed = speed
         self._beat_t = began_t
@@ -58,10 +61,19 @@ class Recorded:
         while self._beat_t + 0.5 <= t:
             self._beat_t += 0.5
             self.events.advance((self._beat_t - self._began_t) * self._speed)
+            if self.state:
+                steps = 0 if self.state == "long_step" else int(2 * self._beat_t)
+                is_running = self.state in ("computing", "long_step")
+                self.events.sampled(Sample(steps, is_running, self.state == "paused"))
             self.events.alive()
             self.files.write(self.events.take())
         self.events.advance((t - self._began_t) * self._speed)
         return self.events
+
+    def resume(self, t):
+        """It was suspended, and has written nothing until this time."""
+        self._beat_t = t - 0.5
+        self.at(t)
 
 
 class SglangStory:

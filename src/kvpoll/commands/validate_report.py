@@ -9,12 +9,20 @@ from kvpoll.commands.screen import Screen, plural
 from kvpoll.engines.watch.checks import Finding, Report
 from kvpoll.engines.watch.checks.causes import ABORTED
 from kvpoll.engines.watch.checks.holes import local_time
-from kvpoll.engines.watch.checks.notices import pair_in_words, silence_in_words, wait_in_words
+from kvpoll.engines.watch.checks.notices import (
+    duration_in_words,
+    pair_in_words,
+    silence_in_words,
+    slowdown_in_words,
+    wait_in_words,
+)
 from kvpoll.engines.watch.checks.outcomes import Group, Outage
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.report import period_of
+from kvpoll.engines.watch.checks.speeds import Slowdown, Speed
 from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.messages import LogMessage, known_messages
 
 SHOWN_IDS: Final = 20
 SHOWN_FAILURES: Final = 3
@@ -28,17 +36,25 @@ TITLES: Final = {
 GROUP_TITLES: Final = {
     "failed": "Failed:",
     "unread": "Never read:",
+    "recomputed": "Computed again by decode:",
     "abandoned": "Abandoned by their client:",
 }
+COLUMNS: Final = (
+    "  pair",
+    "requests",
+    "tokens",
+    "size",
+    "transfer",
+    "its p99",
+    "queues",
+    "their p99",
+)
 
 
 def show(report: Report, screen: Screen, *, verbose: bool) -> None:
     """Print what has happened to the requests, the findings, what was checked, and the verdict."""
     screen.wrap(requests_in_words(report), 0, 2)
-    if report.outages:
-        _heading("Outages, in which the transfers of a live pair kept failing:", screen, "red")
-    for outage in report.outages:
-        screen.wrap(escaped(_outage(outage)), 2, 4)
+    _show_outages(report, screen)
     for harm, title in TITLES.items():
         findings = [finding for finding in report.findings if finding.kind.harm == harm]
         if findings:
@@ -51,6 +67,7 @@ def show(report: Report, screen: Screen, *, verbose: bool) -> None:
             _heading(title, screen)
         for group in groups:
             _show_group(group, screen, verbose)
+    _show_speeds(report, screen)
     if report.waits or report.silences:
         _heading("Long waits and silent ranks, which are no violations:", screen)
     for text in (*map(wait_in_words, report.waits), *map(silence_in_words, report.silences)):
@@ -63,7 +80,54 @@ def show(report: Report, screen: Screen, *, verbose: bool) -> None:
         screen.wrap(escaped(text), 2, 4)
     screen.say()
     is_fine = report.verdict == "holds"
-    screen.say(_verdict(report), ("yellow" if report.suffered else "green") if is_fine else "red")
+    has_flaws = report.suffered or report.slowdowns
+    screen.say(_verdict(report), ("yellow" if has_flaws else "green") if is_fine else "red")
+
+
+def _show_outages(report: Report, screen: Screen) -> None:
+    if report.outages:
+        _heading("Outages, in which the requests of a live pair got no KV:", screen, "red")
+    explained = {group.first.cause for group in report.groups if group.first.result != "abandoned"}
+    for outage in report.outages:
+        screen.wrap(escaped(_outage(outage)), 2, 4)
+        known = known_messages().get(outage.cause)
+        if known and outage.cause not in explained:
+            explained.add(outage.cause)
+            for line in (f"likely cause: {known.name}: {known.means}", *_advice(known)):
+                screen.wrap(line, 4, 6)
+
+
+def _show_speeds(report: Report, screen: Screen) -> None:
+    if report.slowdowns:
+        _heading("Slow pairs, which are no violations:", screen, "yellow")
+    for slowdown in report.slowdowns:
+        screen.wrap(escaped(_slowdown(slowdown)), 2, 4)
+    if report.speeds:
+        _heading("Transfers, as medians; the queues include prefill's forward pass:", screen)
+        slowest = sorted(report.speeds, key=lambda speed: -(speed.transfer_s.quantile(0.5) or 0))
+        screen.table(COLUMNS, list(map(_row, slowest)), right=COLUMNS[1:])
+
+
+def _slowdown(slowdown: Slowdown) -> str:
+    state = "it goes on" if slowdown.is_ongoing else "one of the two has stopped"
+    if slowdown.recovered:
+        state = f"it was quick again at {local_time(slowdown.recovered.wall_s)}"
+    return (
+        f"since {local_time(slowdown.first.ended.wall_s)}, {slowdown_in_words(slowdown)} "
+        f"({plural(slowdown.times_s.count, 'request')}); {state}"
+    )
+
+
+def _row(speed: Speed) -> list[str]:
+    tokens, size_bytes = speed.tokens.quantile(0.5), speed.size_bytes.quantile(0.5)
+    times = (speed.transfer_s, speed.queue_s)
+    return [
+        f"  {speed.prefill.engine} to {speed.decode.engine}",
+        f"{speed.transfer_s.count:,}",
+        "-" if tokens is None else f"{tokens:,.0f}",
+        "-" if size_bytes is None else f"{size_bytes / 1e6:,.2f} MB",
+        *(duration_in_words(each.quantile(share)) for each in times for share in (0.5, 0.99)),
+    ]
 
 
 def _heading(title: str, screen: Screen, style: str | None = None) -> None:
@@ -77,9 +141,12 @@ def requests_in_words(report: Report) -> str:
     parts = [
         f"{counts['moved']:,} moved KV",
         f"{counts['failed']:,} failed",
-        f"{counts['abandoned']:,} abandoned by their client",
+        f"{counts['abandoned']:,} abandoned by their client"
+        + (f" ({report.hung:,} after waiting for KV in vain)" if report.hung else ""),
         f"{counts['unread']:,} never read",
     ]
+    if counts["recomputed"]:
+        parts.append(f"{counts['recomputed']:,} computed again by decode")
     if counts["cached"]:
         parts.append(f"{counts['cached']:,} needed no KV")
     if report.still_open:
@@ -105,7 +172,7 @@ def _outage(outage: Outage) -> str:
         f"{pair_in_words(outage.first.prefill, outage.first.decode)}: "
         f"{plural(outage.causes.total(), 'request')} "
         f"{_period(outage.first.ended.wall_s, outage.latest.ended.wall_s)}, "
-        f"with {', '.join(cause for cause, _ in outage.causes.most_common(3))}; {state}"
+        f"with {', '.join(outage.ranked_causes[:3])}; {state}"
     )
 
 
@@ -121,9 +188,7 @@ def _show_group(group: Group, screen: Screen, verbose: bool) -> None:
     if first.message:
         lines.append(f"{_place(first.ended)} said: {first.message}")
     if known and first.result != "abandoned":
-        lines.append(f"look at: {known.look_at}")
-        lines += [f"remedy: {known.remedy}"] if known.remedy else []
-        lines += [f"known race: kvpoll reproduce {known.race}"] if known.race else []
+        lines += _advice(known)
     for line in lines:
         screen.wrap(escaped(line), 4, 6)
     shown = group.requests if verbose else group.requests[:SHOWN_FAILURES]
@@ -131,6 +196,13 @@ def _show_group(group: Group, screen: Screen, verbose: bool) -> None:
         f"{each.id} on {_place(each.ended)} at {local_time(each.ended.wall_s)}" for each in shown
     ]
     _show_requests(labels, group.count, screen, verbose)
+
+
+def _advice(known: LogMessage) -> list[str]:
+    lines = [f"look at: {known.look_at}"]
+    lines += [f"remedy: {known.remedy}"] if known.remedy else []
+    lines += [f"known race: kvpoll reproduce {known.race}"] if known.race else []
+    return lines
 
 
 def _place(moment: Moment) -> str:
@@ -196,4 +268,10 @@ def _verdict(report: Report) -> str:
         counts.append(f"{report.requests['failed']:,} failed")
     if report.requests["unread"]:
         counts.append(f"{report.requests['unread']:,} never read")
+    if report.requests["recomputed"]:
+        counts.append(f"{report.requests['recomputed']:,} computed again")
+    if report.hung:
+        counts.append(f"{report.hung:,} left after waiting in vain")
+    if slow := sum(bool(speed.slowdowns) for speed in report.speeds):
+        counts.append(plural(slow, "slow pair"))
     return f"{'; '.join(parts)} ({', '.join(counts)})"

@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import signal
 import time
+from datetime import datetime
 
 import pytest
+import requests
 
 # sets the environment of SGLang's import
 from kvpoll.harness.servers.sglang import SGLangPair
@@ -14,12 +16,17 @@ from kvpoll.harness.servers.sglang import SGLangPair
 import sglang
 from engines.support.asking import alone, answered
 from engines.watch.watching import (
+    ended_outages,
     failures,
+    followed,
     kinds,
     loads_the_watcher,
     restart,
     restart_in_turn,
+    slowed,
+    switched_on,
     traffic,
+    under,
     unnoticed_changes,
     validated,
 )
@@ -341,6 +348,63 @@ def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
     assert (group["cause"], group["race"], report["outages"]) == ("pipeline-abort", "pp-abort", [])
     assert "timed out after 15.0s" in (tmp_path / "decode.log").read_text()
     assert group["outcome"] == "failed"
+
+
+@pytest.fixture(scope="module")
+def shared(model, tmp_path_factory):
+    with stock_pair(model, tmp_path_factory.mktemp("shared")) as pair, followed(pair.recordings):
+        yield pair
+
+
+@contextlib.contextmanager
+def paused(server, mode):
+    requests.post(f"{server.url}/pause_generation", json={"mode": mode}, timeout=60)
+    try:
+        yield
+    finally:
+        requests.post(f"{server.url}/continue_generation", json={}, timeout=60)
+
+
+HANGS = [
+    (lambda pair: paused(pair.prefill, "abort"), 5, "prefill-missed"),
+    (lambda pair: paused(pair.prefill, "in_place"), 15, "prefill-paused"),
+    (lambda pair: paused(pair.decode, "abort"), 5, "decode-missed"),
+    (lambda pair: switched_on(pair.folder / "stall"), 5, "transfer-stalled"),
+    (lambda pair: switched_on(pair.folder / "lose"), 5, "completion-lost"),
+]
+LOOK_ALIKES = {
+    "a long prompt": (lambda pair: slowed(pair.prefill, 30), 5),
+    "overload": (lambda pair: slowed(pair.prefill, 6), 5),
+    "clients leave early": (lambda pair: slowed(pair.prefill, 2), 1),
+}
+
+
+@pytest.mark.parametrize(("fault", "patience_s", "cause"), HANGS)
+def test_a_hang_is_an_outage_although_the_clients_end_it(shared, fault, patience_s, cause):
+    report = under(shared, fault(shared), patience_s)
+    assert (report["verdict"], ended_outages(report)) == ("breaks", [cause])
+
+
+@pytest.mark.parametrize(("fault", "patience_s"), LOOK_ALIKES.values(), ids=LOOK_ALIKES)
+def test_what_only_looks_like_a_hang_is_no_outage(shared, fault, patience_s):
+    report = under(shared, fault(shared), patience_s)
+    assert report["requests"]["abandoned"] >= 5
+    assert (report["outages"], report["slow"]) == ([], [])
+
+
+def test_slow_transfers_are_named_with_their_time_and_size(shared):
+    since = datetime.now()
+    for number in range(6):
+        asyncio.run(shared.answer(prompt(40, f"quick{number}"), 2))
+    with switched_on(shared.folder / "slow"):
+        for number in range(8):
+            asyncio.run(shared.answer(prompt(40, f"slow{number}"), 2))
+    report = validated(shared.recordings, since)
+    [slow], [pair] = report["slow"], report["transfers"]
+    print(slow, pair)
+    assert (slow["count"], slow["ongoing"], report["verdict"]) == (8, True, "holds")
+    assert pair["transfer_s"]["median"] > 0.3
+    assert pair["size_bytes"]["median"] > 0
 
 
 @pytest.mark.ci

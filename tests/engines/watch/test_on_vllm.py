@@ -1,9 +1,11 @@
 """The watcher in vLLM with NixlConnector. A single server decides which answers are wrong."""
 
 import asyncio
+import contextlib
 import re
 import signal
 import time
+from datetime import datetime
 from importlib import import_module
 
 import pytest
@@ -14,11 +16,16 @@ from engines.watch.stock_vllm import StockPair
 import vllm
 from engines.support.asking import alone
 from engines.watch.watching import (
+    ended_outages,
     failures,
+    followed,
     kinds,
     loads_the_watcher,
     restart_in_turn,
+    slowed,
+    switched_on,
     traffic,
+    under,
     unnoticed_changes,
     validated,
 )
@@ -217,6 +224,82 @@ def test_a_proxy_that_drops_the_parameters_and_an_unreachable_prefill_are_named(
         report = validated(pair.recordings)
     assert failures(report) == {"handshake-failed": 1, "parameters-dropped": 6}
     assert [outage["cause"] for outage in report["outages"]] == ["parameters-dropped"]
+
+
+@pytest.fixture(scope="module")
+def shared(model, tmp_path_factory):
+    with running(StockPair(model, tmp_path_factory.mktemp("shared"))) as pair:
+        asyncio.run(pair.answer(prompt(40), 2))
+        with followed(pair.recordings):
+            yield pair
+
+
+@contextlib.contextmanager
+def paused(server, mode):
+    requests.post(f"{server.url}/pause", params={"mode": mode}, timeout=60).raise_for_status()
+    try:
+        yield
+    finally:
+        requests.post(f"{server.url}/resume", timeout=60)
+
+
+HANGS = [
+    (lambda pair: paused(pair.prefill, "keep"), 5, "prefill-paused"),
+    (lambda pair: paused(pair.decode, "keep"), 15, "decode-paused"),
+    (lambda pair: switched_on(pair.folder / "stall"), 5, "transfer-stalled"),
+    (lambda pair: switched_on(pair.folder / "lose"), 5, "completion-lost"),
+]
+LOOK_ALIKES = {
+    "a long prompt": (lambda pair: slowed(pair.prefill, 30), 5),
+    "overload": (lambda pair: slowed(pair.decode, 6), 5),
+    "clients leave early": (lambda pair: slowed(pair.prefill, 2), 1),
+}
+
+
+@pytest.mark.parametrize(("fault", "patience_s", "cause"), HANGS)
+def test_a_hang_is_an_outage_although_the_clients_end_it(shared, fault, patience_s, cause):
+    report = under(shared, fault(shared), patience_s)
+    assert (report["verdict"], ended_outages(report)) == ("breaks", [cause])
+
+
+@pytest.mark.parametrize(("fault", "patience_s"), LOOK_ALIKES.values(), ids=LOOK_ALIKES)
+def test_what_only_looks_like_a_hang_is_no_outage(shared, fault, patience_s):
+    report = under(shared, fault(shared), patience_s)
+    assert report["requests"]["abandoned"] >= 5
+    assert (report["outages"], report["slow"]) == ([], [])
+
+
+def test_slow_transfers_are_named_with_their_time_and_size(shared):
+    since = datetime.now()
+    for number in range(6):
+        asyncio.run(shared.answer(prompt(40, f"quick{number}"), 2))
+    with switched_on(shared.folder / "slow"):
+        for number in range(8):
+            asyncio.run(shared.answer(prompt(40, f"slow{number}"), 2))
+    report = validated(shared.recordings, since)
+    [slow], [pair] = report["slow"], report["transfers"]
+    print(slow, pair)
+    assert (slow["count"], slow["ongoing"], report["verdict"]) == (8, True, "holds")
+    assert pair["transfer_s"]["median"] > 0.3
+    assert pair["size_bytes"]["median"] > 0
+
+
+@pytest.mark.parametrize(
+    ("changed", "more", "cause"),
+    [
+        ({"do_remote_prefill": False}, {}, "load-not-asked"),
+        ({}, {"prompt_logprobs": 0}, "prompt-logprobs"),
+    ],
+)
+def test_a_decode_that_computes_the_prompts_again_has_an_outage(shared, changed, more, cause):
+    since = datetime.now()
+    for number in range(5):
+        tokens = prompt(100, f"{cause}{number}")
+        params = asyncio.run(shared.first(tokens)) | changed
+        asyncio.run(shared.decode.complete(tokens, 2, params, **more))
+    report = validated(shared.recordings, since)
+    assert (report["requests"]["recomputed"], report["requests"]["cached"]) == (5, 0)
+    assert [outage["cause"] for outage in report["outages"]] == [cause]
 
 
 @pytest.mark.ci

@@ -1,25 +1,29 @@
 """Traffic for a watched pair of servers, and `kvpoll validate` on its recordings."""
 
 import asyncio
+import contextlib
+import itertools
 import json
 import os
 import random
 import signal
 import time
 from collections import Counter
+from datetime import datetime
 
 from engines.support import renamed_internals
 from support import processes
 from support.waiting import until
 
+from kvpoll.engines.watch.checks.ranks import STALL_S
 from kvpoll.engines.watch.recorder import used_names
 from kvpoll.engines.watch.recorder.recorder import FLUSH_S, EngineChanged
-from kvpoll.harness.servers.server import prompt
+from kvpoll.harness.servers.server import Refused, prompt
 
 CLIENTS = 4
 
 
-def validated(folder):
+def validated(folder, since=None):
     """Return the JSON report, once each rank has written what has happened until now."""
     sizes = {path: path.stat().st_size for path in folder.glob("*.jsonl")}
     deadline_s = time.monotonic() + 10 * FLUSH_S
@@ -28,9 +32,82 @@ def validated(folder):
         if all(path.stat().st_size > size for path, size in sizes.items()):
             break
         time.sleep(FLUSH_S)
-    done = processes.run(processes.kvpoll("validate", str(folder), "--json"), status=None)
+    flags = ["--since", since.isoformat()] if since else []
+    done = processes.run(processes.kvpoll("validate", str(folder), "--json", *flags), status=None)
     assert done.stdout, done.stderr
     return json.loads(done.stdout)
+
+
+@contextlib.contextmanager
+def followed(folder):
+    """Follow the recordings during the block. That must count what a later check counts."""
+    command = processes.kvpoll("validate", str(folder), "--follow", "--json")
+    with processes.Process(command) as following:
+        yield
+        report = validated(folder)
+        following.send_signal(signal.SIGINT)
+        live = json.loads(following.finish(status=None).stdout.splitlines()[-1])
+
+    def summary(report):
+        groups = sorted((it["outcome"], it["cause"], it["count"]) for it in report["failures"])
+        return report["requests"], groups, [it["cause"] for it in report["outages"]]
+
+    assert summary(live) == summary(report)
+
+
+@contextlib.contextmanager
+def switched_on(path):
+    path.touch()
+    try:
+        yield
+    finally:
+        path.unlink()
+
+
+def under(pair, fault, patience_s):
+    """Let three clients with a timeout ask for as long as a stall takes. Report on that time.
+
+    fault: a context manager. The pair serves a request before it and after it.
+    """
+    numbers = itertools.count()
+    since = datetime.now()
+
+    def ask():
+        return pair.answer(prompt(40, f"{since}{next(numbers)}"), 2)
+
+    async def client(delay_s):
+        await asyncio.sleep(delay_s)
+        end_s = time.monotonic() + STALL_S + 4
+        while time.monotonic() < end_s:
+            with contextlib.suppress(TimeoutError, Refused):
+                await asyncio.wait_for(ask(), patience_s)
+            await asyncio.sleep(0.2)
+
+    async def clients():
+        await asyncio.gather(*map(client, (0, 0.7, 1.4)))
+
+    asyncio.run(ask())
+    with fault:
+        asyncio.run(clients())
+    asyncio.run(ask())
+    report = validated(pair.recordings, since)
+    print(report["requests"], report["outages"], report["transfers"], report["slow"], sep="\n")
+    return report
+
+
+def ended_outages(report):
+    """Return the cause of each outage. The pair has served since."""
+    assert all(outage["recovered"] for outage in report["outages"])
+    return [outage["cause"] for outage in report["outages"]]
+
+
+@contextlib.contextmanager
+def slowed(server, step_s):
+    server.slow_down(step_s)
+    try:
+        yield
+    finally:
+        server.slow_down(0)
 
 
 def restart(pair, side, may_start=lambda: True):

@@ -159,8 +159,8 @@ def test_files_from_several_hosts_in_any_ordinary_form_give_the_same_report(tmp_
 
 
 def test_a_later_format_is_refused_by_its_number(tmp_path):
-    (tmp_path / "new.jsonl").write_text('{"kvpoll_trace": 4, "kvpoll_watch": 3}\n')
-    with pytest.raises(BadInput, match="format 3, and this kvpoll reads formats up to 2"):
+    (tmp_path / "new.jsonl").write_text('{"kvpoll_trace": 4, "kvpoll_watch": 4}\n')
+    with pytest.raises(BadInput, match="format 4, and this kvpoll reads formats up to 3"):
         checked(tmp_path)
 
 

@@ -98,7 +98,8 @@ def test_a_gap_is_noticed_and_ages(tmp_path):
 
 
 def test_the_rules_use_only_metrics_that_exist_and_the_manual_has_them_all():
-    exported = {metrics.READING_AGE, *(metrics.PREFIX + each.name for each in metrics.FAMILIES)}
+    families = (*metrics.FAMILIES, *metrics.HISTOGRAMS)
+    exported = {metrics.READING_AGE, *(metrics.PREFIX + each.name for each in families)}
     rules = (ROOT / "examples" / "prometheus-watch-alerts.yml").read_text()
     manual = (ROOT / "docs" / "watch.md").read_text()
     assert set(re.findall(r"kvpoll_\w+", rules)) <= exported

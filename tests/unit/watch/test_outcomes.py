@@ -14,7 +14,7 @@ from support.recordings import (
 )
 
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.checks import causes
+from kvpoll.engines.watch.checks import causes, stalls
 from kvpoll.engines.watch.recorder.sglang_events import SglangEvents
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.messages import known_messages
@@ -296,6 +296,6 @@ def test_a_proxy_that_drops_the_parameters_is_named(has_lease, skew_s, tmp_path)
 
 def test_the_catalogue_has_each_cause_and_each_race_that_it_names():
     named = {*causes.OF_VLLM.values(), *causes.NO_OUTAGE, *causes.LOOKUPS, *causes.TIMEOUTS}
-    assert named | {*causes.ECHOES} <= {*known_messages(), causes.UNKNOWN}
+    assert named | {*causes.ECHOES, *stalls.CAUSES} <= {*known_messages(), causes.UNKNOWN}
     races = {message.race for message in known_messages().values()} - {""}
     assert all(find(race) for race in races)

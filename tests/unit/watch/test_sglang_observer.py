@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from support.recordings import ABORT, events_in
 
+from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.recorder import sglang
 from kvpoll.engines.watch.recorder.sglang import FAKE_BACKEND, Rank
 from kvpoll.spec import trace
@@ -14,6 +15,8 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 ROOM = 7
 REQUEST = Record(bootstrap_room=ROOM, rid="r")
+SCHEDULER = {"cur_batch_for_debug": None, "last_batch": None, "_engine_paused": False}
+QUEUE = Record(scheduler=Record(forward_ct=0, **SCHEDULER))
 
 
 class Transfer(Record):
@@ -37,6 +40,8 @@ def watched(side):
         request_status={},
         failure_records={},
         transfer_infos={},
+        kv_args=Record(page_size=16),
+        kv_item_lens_sum=1000,
         **{f"{axis}_rank": 0 for axis in axes},
         **{f"{axis}_size": 1 for axis in axes},
     )
@@ -60,7 +65,7 @@ def receiver(kind=Transfer, *, require_staging=False):
 def test_decode_offers_its_pages_unless_prefill_writes_to_a_staging_buffer(require_staging, pages):
     _, rank = watched("decode")
     transfer = receiver(require_staging=require_staging)
-    rank.receiver_created(Record(kv_receiver=transfer, req=REQUEST))
+    rank.receiver_created(Record(kv_receiver=transfer, req=REQUEST), QUEUE)
     indices = np.array([3, 4])
     rank.publishes(transfer, indices, 0)
     indices[:] = 0  # SGLang may reuse the array before the recorder's thread reads it.
@@ -68,18 +73,30 @@ def test_decode_offers_its_pages_unless_prefill_writes_to_a_staging_buffer(requi
     assert [list(event.pages) for event in recorded(rank, trace.Reserved)] == [pages]
     assert len(recorded(rank, trace.Sent)) == 1, "a dummy rank gets no offer"
     assert len(recorded(rank, trace.Released)) == 1
+    assert [(it.tokens, it.size_bytes) for it in recorded(rank, recording.Sized)] == [(32, 2000)]
+
+
+def test_the_scheduler_is_sampled_once_for_each_batch():
+    _, rank = watched("decode")
+    scheduler = Record(forward_ct=0, **SCHEDULER)
+    rank.receiver_created(Record(kv_receiver=receiver(), req=REQUEST), Record(scheduler=scheduler))
+    running = {"last_batch": object(), "forward_ct": 1}
+    for change in ({}, {}, running, {}, {"forward_ct": 2}, {"_engine_paused": True}):
+        vars(scheduler).update(change)
+        states = [event.state for event in recorded(rank, recording.Sampled)]
+    assert states == ["idle", "computing", "long_step", "computing", "paused"]
 
 
 def test_a_health_check_is_not_recorded():
     _, rank = watched("decode")
     fake = type("Fake", (Record,), {"__module__": FAKE_BACKEND})
-    rank.receiver_created(Record(kv_receiver=receiver(fake), req=REQUEST))
+    rank.receiver_created(Record(kv_receiver=receiver(fake), req=REQUEST), QUEUE)
     assert recorded(rank, trace.Stepped) == []
 
 
 def test_a_failure_in_the_status_table_is_recorded_with_its_cause():
     manager, rank = watched("decode")
-    rank.receiver_created(Record(kv_receiver=receiver(), req=REQUEST))
+    rank.receiver_created(Record(kv_receiver=receiver(), req=REQUEST), QUEUE)
     manager.failure_records[ROOM] = "timed out"
     manager.request_status[ROOM] = POLL_NUMBERS["Failed"]
     manager.request_status.pop(ROOM)
@@ -92,7 +109,7 @@ def test_a_request_that_fails_as_it_is_created_keeps_its_cause():
     manager, rank = watched("prefill")
     manager.failure_records[ROOM] = "follow_bootstrap_room conflict"
     manager.request_status[ROOM] = POLL_NUMBERS["Failed"]
-    rank.sender_created(None, None, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
+    rank.sender_created(None, QUEUE, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
     assert [step.cause for step in recorded(rank, trace.Stepped)] == [
         "follow_bootstrap_room conflict"
     ]
@@ -103,7 +120,7 @@ def test_an_abort_while_the_lookups_fail_is_recorded_with_their_error(has_recove
     manager, rank = watched("decode")
     transfer = receiver()
     transfer.bootstrap_addr = "b:1"
-    rank.receiver_created(Record(kv_receiver=transfer, req=REQUEST))
+    rank.receiver_created(Record(kv_receiver=transfer, req=REQUEST), QUEUE)
     monkeypatch.setitem(sglang.LAST_ERRORS, sglang.LOOKING_UP, "refused")
     rank.looked_up(False, manager, "b:1")
     rank.looked_up(has_recovered, manager, "b:1" if has_recovered else "other:1")
@@ -119,13 +136,13 @@ def test_an_abort_while_the_lookups_fail_is_recorded_with_their_error(has_recove
 )
 def test_a_write_goes_to_the_ranks_that_are_no_dummies_and_ends_as_the_library_says(result, is_ok):
     manager, rank = watched("prefill")
-    rank.sender_created(None, None, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
+    rank.sender_created(None, QUEUE, Record(**vars(REQUEST), disagg_kv_sender=Transfer()))
     manager.transfer_infos[ROOM] = {
         port: Record(endpoint="decode", dst_port=port, dst_aux_index=0, is_dummy=port == 2)
         for port in (1, 2)
     }
     manager.request_status[ROOM] = POLL_NUMBERS["WaitingForInput"]
-    rank.took_chunk(Record(room=ROOM))
+    rank.took_chunk(Record(room=ROOM, is_last_chunk=True))
     rank.writes(manager, [])
     rank.writes(manager, ["block"])
     if result is RuntimeError:

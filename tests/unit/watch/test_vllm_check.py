@@ -20,6 +20,7 @@ LOADED, CACHED, EMPTY, NULL = "loaded", "cached", "empty", "null"
 class NixlPullConnectorScheduler:
     engine_id = "decode"
     _kv_lease_duration = decoder_kv_blocks_ttl = 30
+    kv_recompute_threshold = 64
 
     def __init__(self):
         self._reqs_need_recv = {}
@@ -41,7 +42,8 @@ class Decode:
     def __init__(self, spec="FullAttentionSpec", **window):
         self.connector = NixlPullConnectorScheduler()
         self.tables = {}
-        group = Record(kv_cache_spec=type(spec, (), {"block_size": BLOCK})(), layer_names=["0"])
+        sizes = {"block_size": BLOCK, "page_size_bytes": 1000}
+        group = Record(kv_cache_spec=type(spec, (), sizes)(), layer_names=["0"])
         manager = Record(block_size=BLOCK, get_num_skipped_tokens=lambda tokens: 0, **window)
         parallel = Record(
             data_parallel_size=1,
@@ -52,6 +54,11 @@ class Decode:
         )
         self.scheduler = Record(
             connector=Record(connector_scheduler=self.connector),
+            block_size=BLOCK,
+            recompute_kv_load_failures=False,
+            running=[],
+            current_step=0,
+            pause_state=Record(name="UNPAUSED"),
             kv_cache_config=Record(kv_cache_groups=[group], transfer_group_ids=[0]),
             kv_cache_manager=Record(
                 coordinator=Record(single_type_managers=[manager]),
@@ -191,6 +198,71 @@ def test_two_prompts_in_one_lease_are_both_wrong():
     decode.report("a", "b")
     decode.start(*requests)
     assert decode.misread() == [recording.SHARED_LEASE] * 2
+
+
+@pytest.mark.parametrize(
+    ("cached", "supplied", "computed", "more", "cause"),
+    [
+        (1184, 0, 16, {}, recording.NEEDED_NO_KV),
+        (1024, 1024, 176, {}, recording.NEEDED_NO_KV),
+        (256, 256, 944, {}, recording.OTHER_CONNECTOR),
+        (0, 0, 1200, {"is_asked": False}, recording.LOAD_NOT_ASKED),
+        (800, 0, 400, {"is_asked": False}, recording.LOAD_NOT_ASKED),
+        (0, 0, 10, {"is_asked": False}, recording.LOAD_NOT_ASKED),
+        (0, 0, 1200, {"skips_cache": True}, recording.PROMPT_LOGPROBS),
+        (0, 0, 63, {}, recording.BELOW_THRESHOLD),
+        (0, 0, 64, {}, recording.LOAD_SKIPPED),
+    ],
+)
+def test_a_request_without_a_read_needed_no_kv_only_if_decode_had_it(
+    cached, supplied, computed, more, cause
+):
+    decode = Decode()
+    request = Record(
+        request_id="r",
+        kv_transfer_params={
+            "remote_block_ids": [1],
+            "do_remote_prefill": more.get("is_asked", True),
+        },
+        abort_immediately=False,
+        skip_reading_prefix_cache=more.get("skips_cache", False),
+        prefill_stats=Record(
+            num_cached_tokens=cached,
+            num_external_cached_tokens=supplied,
+            num_computed_tokens=computed,
+        ),
+    )
+    decode.connector.on_new_request(request)
+    decode.start(request)
+    assert decode.recorded(trace.Stepped)[-1].cause == cause
+
+
+def test_a_read_is_recorded_with_its_size():
+    decode = Decode()
+    decode.serve("r", [CACHED, LOADED, LOADED])
+    assert [sized.size_bytes for sized in decode.recorded(recording.Sized)] == [2000]
+
+
+def test_the_read_of_an_aborted_request_ends_only_when_the_workers_say_so():
+    decode = Decode()
+    request = decode.plan("r")
+    request.status = Record(name="FINISHED_ABORTED")
+    decode.connector.request_finished(request, [])
+    assert decode.recorded(trace.WriteSettled) == []
+    decode.report("r")
+    assert [event.ok for event in decode.recorded(trace.WriteSettled)] == [True]
+    assert decode.causes() == [recording.ABORTED]
+
+
+def test_a_request_that_leaves_a_paused_prefill_is_recorded():
+    prefill = Decode()
+    prefill.scheduler.pause_state.name = "PAUSED_NEW"
+    request = Record(request_id="r", kv_transfer_params={"do_remote_decode": True})
+    prefill.connector.on_new_request(request)
+    request.status = Record(name="FINISHED_ABORTED")
+    prefill.connector.request_finished(request, [])
+    assert prefill.causes() == [recording.ABORTED]
+    assert {event.state for event in prefill.recorded(recording.Sampled)} == {"paused"}
 
 
 def test_an_unknown_cache_is_named_as_unchecked():

@@ -14,16 +14,21 @@ from __future__ import annotations
 
 import re
 import zlib
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 import numpy as np
 
 from kvpoll.spec.trace import WITH_PEERS, Pair
 
-VERSION: Final = 2
-READABLE: Final = (1, VERSION)
-"""Format 2 only adds to format 1: the ``Record``s, ``follows_t``, and more causes of a failure."""
+VERSION: Final = 3
+READABLE: Final = (1, 2, VERSION)
+"""Each format only adds to the one before it.
+
+* 2: the first three ``Record``s, ``follows_t``, and more causes of a failure.
+* 3: the other ``Record``s, and ``recomputes``. In vLLM also why decode has computed a prompt, the
+  wait for prefill's forward pass, and the end of a read that outlasts its request.
+"""
 
 TESTED: Final = {"vLLM": ("0.32", "0.36"), "SGLang": ("0.5.23", "1.0.1", "1.0.2")}
 """The releases on which the watcher has run."""
@@ -59,13 +64,29 @@ READ_DECLINED: Final = "read_declined"
 ABORTED: Final = "aborted"
 GIVEN_BACK: Final = "given_back"
 NEEDED_NO_KV: Final = "needed_no_kv"
+LOAD_NOT_ASKED: Final = "load_not_asked"
+PROMPT_LOGPROBS: Final = "prompt_logprobs"
+BELOW_THRESHOLD: Final = "below_threshold"
+OTHER_CONNECTOR: Final = "other_connector"
+LOAD_SKIPPED: Final = "load_skipped"
 """The values of ``Stepped.cause`` in vLLM. In SGLang it is the engine's own message.
 
 ``GIVEN_BACK`` ends the copy of a request with which vLLM only releases its lease. That follows any
 request that has got no answer, whether or not the scheduler has seen it.
 """
 
+RECOMPUTED: Final = (
+    LOAD_NOT_ASKED,
+    PROMPT_LOGPROBS,
+    BELOW_THRESHOLD,
+    OTHER_CONNECTOR,
+    LOAD_SKIPPED,
+)
+"""The causes for which decode has computed a prompt without trying to read its lease."""
+
 Role = Literal["prefill", "decode", "both", "bootstrap"]
+Count = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+State = Literal["idle", "computing", "long_step", "paused"]
 
 
 class Header(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,6 +95,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     node: the rank's address.
     engine, connector: such as "vLLM 0.36.0" and "NixlConnector".
     pulls: decode reads prefill's pages.
+    recomputes: decode computes the prompt itself after a read has failed.
     server: the same text for all ranks of a server, also after a restart.
     position: such as "dp1/tp0"; "" for a server's only rank.
     instance: the same text for all files of this process.
@@ -92,6 +114,7 @@ class Header(msgspec.Struct, frozen=True, kw_only=True):
     engine: str
     connector: str
     pulls: bool = False
+    recomputes: bool = False
     server: str
     position: str = ""
     host: str = ""
@@ -153,7 +176,35 @@ class Unregistered(Record, frozen=True):
     message: str
 
 
-RECORDS: Final = (PageList, Prompted, Unregistered)
+class Sampled(Record, frozen=True):
+    """What the scheduler has done since the last batch. Of "idle", only the first is recorded.
+
+    state: "long_step" if one forward pass has taken all of that time.
+    """
+
+    state: State
+
+
+class Sized(Record, frozen=True):
+    """How much KV a request of decode gets on this rank.
+
+    step_s: in vLLM, the length of the forward pass during which its read has ended. The scheduler
+        learns of that end only after the pass.
+    """
+
+    pair: Pair
+    tokens: Count
+    size_bytes: Count
+    step_s: float = 0.0
+
+
+class LastChunk(Record, frozen=True):
+    """A transfer thread of SGLang has taken the last chunk of a request."""
+
+    pair: Pair
+
+
+RECORDS: Final = (PageList, Prompted, Unregistered, Sampled, Sized, LastChunk)
 
 
 def pack_pages(pages: Any) -> bytes:

@@ -8,11 +8,12 @@ Read in this order:
 
 * ``recordings``: the entry point. ``files`` finds and reads the files of each rank, and ``clocks``
   keeps that in step.
-* ``ranks``: what is known of one rank so far. ``offers`` pairs its messages with its peers'.
+* ``ranks``: what is known of one rank so far, with its recent ``work``. ``offers`` pairs its
+  messages with its peers'.
 * Wrong KV: ``holdings`` has a rank's pages, ``monitors`` starts the monitors, and ``findings``
   sorts their violations by harm.
-* Failures: ``ledger`` joins the legs of each request, ``causes`` explains its end, and ``outcomes``
-  counts the ends and finds outages.
+* Failures: ``ledger`` joins the legs of each request, ``causes`` explains its end and ``stalls``
+  its wait, and ``outcomes`` counts the ends and finds outages. ``speeds`` times the transfers.
 * ``waits`` lists who waits for what, and ``holes`` what is not recorded.
 * ``report`` has the result. While the files grow, ``notices`` has what is new in it, and
   ``metrics`` serves it to Prometheus.

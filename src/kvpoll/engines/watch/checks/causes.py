@@ -8,15 +8,16 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Sequence
-from typing import Final, Literal, NamedTuple, cast
+from typing import Final, Literal, NamedTuple, cast, get_args
 
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.checks.offers import Transfer
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
+from kvpoll.engines.watch.checks.work import STOPPED_S
 from kvpoll.spec.messages import known_messages, message_in
 
-Result = Literal["moved", "failed", "abandoned", "unread", "cached"]
-RESULTS: Final[tuple[Result, ...]] = ("moved", "failed", "abandoned", "unread", "cached")
+Result = Literal["moved", "failed", "abandoned", "unread", "recomputed", "cached"]
+RESULTS: Final[tuple[Result, ...]] = get_args(Result)
 
 UNKNOWN: Final = "unknown"
 ABORTED: Final = "aborted"
@@ -28,8 +29,13 @@ PREFILL_ABORT: Final = "prefill-abort"
 PIPELINE_ABORT: Final = "pipeline-abort"
 NO_TOPOLOGY: Final = "no-topology"
 
-NO_OUTAGE: Final = frozenset({PREFILL_STOPPED, DECODE_STOPPED, PREFILL_ABORT, PIPELINE_ABORT})
-"""These failures say nothing about a live pair."""
+INTENDED: Final = ("below-threshold", "other-connector")
+"""Decode is set up to compute these prompts."""
+
+NO_OUTAGE: Final = frozenset(
+    {PREFILL_STOPPED, DECODE_STOPPED, PREFILL_ABORT, PIPELINE_ABORT, *INTENDED}
+)
+"""These say nothing about a live pair."""
 
 OF_VLLM: Final = {
     recording.ABORTED: ABORTED,
@@ -39,7 +45,14 @@ OF_VLLM: Final = {
     recording.READ_FAILED: "transfer-failed",
     recording.HANDSHAKE_FAILED: "handshake-failed",
     recording.READ_DECLINED: "expired-read-refused",
+    recording.LOAD_NOT_ASKED: "load-not-asked",
+    recording.PROMPT_LOGPROBS: "prompt-logprobs",
+    recording.BELOW_THRESHOLD: INTENDED[0],
+    recording.OTHER_CONNECTOR: INTENDED[1],
+    recording.LOAD_SKIPPED: "load-skipped",
 }
+
+READ_ERRORS: Final = (recording.READ_FAILED, recording.HANDSHAKE_FAILED, recording.READ_DECLINED)
 
 OWN_ABORT: Final = "Aborted by AbortReq."
 """On prefill, SGLang has another message for an abort that comes from decode."""
@@ -54,8 +67,8 @@ LOOKUPS: Final = (NO_TOPOLOGY, "no-endpoint", "prefill-lost", "wrong-bootstrap-a
 TOGETHER_S: Final = 2.0
 """Two ends on different ranks may have come in either order if they are this close."""
 
-STOPPED_S: Final = 3.0
-"""A rank has stopped if it has been silent for this much longer than its peer."""
+GRACE_S: Final = 5.0
+"""A moment is judged this long after it, when the other ranks have been read."""
 
 HANG_S: Final = 10.0
 
@@ -91,6 +104,12 @@ def rank_of(leg: Transfer) -> Rank:
     return cast("Rank", leg.rank)
 
 
+def began_of(leg: Transfer) -> Moment:
+    """Return when its rank has got a leg."""
+    assert leg.admitted is not None
+    return Moment(rank_of(leg), leg.admitted.t)
+
+
 def end_of(leg: Transfer) -> Moment:
     """Return when a leg has ended."""
     return Moment(rank_of(leg), leg.ended_t)
@@ -114,9 +133,12 @@ def diagnose(sides: Sides, bootstraps: Sequence[Rank]) -> Diagnosis:
     bootstraps: the recordings of the bootstrap servers that have ended.
     """
     ended = [leg for leg in (*sides.decode, *sides.prefill) if leg.end not in ("", "Success")]
-    ended.sort(key=lambda leg: -end_of(leg).age_s)
+    clock = rank_of(ended[0])
+    ended.sort(key=lambda leg: end_of(leg).on(clock))
     if any(leg.cause == recording.NEEDED_NO_KV for leg in ended):
         return Diagnosis("cached", ended[0])
+    if skipped := next((leg for leg in ended if leg.cause in recording.RECOMPUTED), None):
+        return Diagnosis("recomputed", skipped, cause_of(skipped))
     errors = _errors(ended)
     leg = min(errors, key=_vagueness, default=ended[0])
     cause = cause_of(leg) if errors else ABORTED
@@ -124,8 +146,10 @@ def diagnose(sides: Sides, bootstraps: Sequence[Rank]) -> Diagnosis:
         cause = NO_TOPOLOGY
     if cause == LEASE_EXPIRED and not sides.decode:
         return Diagnosis("unread", leg, cause)
-    cause = _inferred(sides, leg, cause, bootstraps) or cause
+    cause = inferred(sides, end_of(leg), cause, bootstraps) or cause
     message = "" if leg.cause in OF_VLLM else leg.cause or ""
+    if any(each.rank.header.recomputes and each.cause in READ_ERRORS for each in sides.decode):
+        return Diagnosis("recomputed", leg, cause)
     if cause != ABORTED:
         return Diagnosis("failed", leg, cause, message)
     # Prefill may pass its abort on, and decode's record is then the same as for its own client's.
@@ -146,11 +170,10 @@ def _errors(ended: list[Transfer]) -> list[Transfer]:
     abort = next((leg for leg in failed if cause_of(leg) == ABORTED), None)
     if abort is None:
         return failed
-    age_s = end_of(abort).age_s - TOGETHER_S
     return [
         leg
         for leg in failed
-        if cause_of(leg) not in (ABORTED, *ECHOES) and end_of(leg).age_s > age_s
+        if cause_of(leg) not in (ABORTED, *ECHOES) and end_of(abort).until(end_of(leg)) < TOGETHER_S
     ]
 
 
@@ -169,13 +192,13 @@ def _has_never_found_prefill(sides: Sides) -> bool:
     )
 
 
-def _inferred(sides: Sides, leg: Transfer, cause: str, bootstraps: Sequence[Rank]) -> str | None:
+def inferred(sides: Sides, at: Moment, cause: str, bootstraps: Sequence[Rank]) -> str | None:
     """Return a cause that no single rank can know."""
-    if gone := stopped(sides.prefills, leg):
+    if gone := stopped(sides.prefills, at):
         return "stale-prefill-address" if _has_successor(sides, gone) else PREFILL_STOPPED
-    if stopped(sides.decodes, leg):
+    if stopped(sides.decodes, at):
         return DECODE_STOPPED
-    if cause in LOOKUPS and _has_bootstrap_ended(sides, leg, bootstraps):
+    if cause in LOOKUPS and _has_bootstrap_ended(sides, at, bootstraps):
         return "bootstrap-ended"
     if cause in LOOKUPS and any(rank.unregistered for rank in _engine_of(sides.prefills)):
         return "not-registered"
@@ -187,16 +210,16 @@ def _inferred(sides: Sides, leg: Transfer, cause: str, bootstraps: Sequence[Rank
     return None
 
 
-def stopped(ranks: Sequence[Rank], leg: Transfer) -> list[Rank]:
-    """Return those of these ranks whose recordings had stopped when a leg ended."""
-    own = rank_of(leg)
-    return [
-        rank
-        for rank in ranks
-        if rank is not own
-        and (rank.has_exited or rank.silent_s > own.silent_s + STOPPED_S)
-        and rank.silent_s > end_of(leg).age_s - TOGETHER_S
-    ]
+def stopped(ranks: Sequence[Rank], at: Moment) -> list[Rank]:
+    """Return those of these ranks whose recordings had stopped at a moment of another rank."""
+    return [rank for rank in ranks if rank is not at.rank and _has_stopped(rank, at)]
+
+
+def _has_stopped(rank: Rank, at: Moment) -> bool:
+    horizon_t = Moment(at.rank, min(at.t + GRACE_S, at.rank.t)).on(rank)
+    last_t = rank.t if rank.t <= horizon_t else rank.work.alive.last(horizon_t)
+    is_silent = rank.has_exited or last_t < horizon_t - STOPPED_S
+    return is_silent and last_t < at.on(rank) + TOGETHER_S
 
 
 def _has_successor(sides: Sides, gone: list[Rank]) -> bool:
@@ -213,13 +236,12 @@ def _engine_of(ranks: Sequence[Rank]) -> list[Rank]:
     return [rank for rank in ranks[0].related if rank.engine == ranks[0].engine] if ranks else []
 
 
-def _has_bootstrap_ended(sides: Sides, leg: Transfer, bootstraps: Sequence[Rank]) -> bool:
+def _has_bootstrap_ended(sides: Sides, at: Moment, bootstraps: Sequence[Rank]) -> bool:
     """That server shares no request with any rank, but it has the wall clock of prefill's host."""
     addresses = [each.admitted.prefill[0] for each in sides.decode if each.admitted]
     ports = {address.rpartition(":")[2] for address in addresses}
     walls_s = {
-        rank.header.host: rank.header.started + end_of(leg).on(rank)
-        for rank in _engine_of(sides.prefills)
+        rank.header.host: rank.header.started + at.on(rank) for rank in _engine_of(sides.prefills)
     }
     return any(
         bootstrap.header.node.rpartition(":")[2] in ports
@@ -232,6 +254,9 @@ def _has_bootstrap_ended(sides: Sides, leg: Transfer, bootstraps: Sequence[Rank]
 
 def _is_left_waiting(sides: Sides) -> bool:
     """Return whether decode has waited long after an abort on prefill."""
-    aborts = [end_of(leg).age_s for leg in sides.prefill if cause_of(leg) == ABORTED]
-    waits = [end_of(leg).age_s if leg.end else rank_of(leg).silent_s for leg in sides.decode]
-    return bool(aborts and waits) and max(aborts) - max(waits) > HANG_S - TOGETHER_S
+    waits = [end_of(leg) if leg.end else rank_of(leg).end for leg in sides.decode]
+    return bool(waits) and any(
+        min(map(end_of(leg).until, waits)) > HANG_S - TOGETHER_S
+        for leg in sides.prefill
+        if cause_of(leg) == ABORTED
+    )

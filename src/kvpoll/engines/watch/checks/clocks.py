@@ -1,11 +1,12 @@
 """Relates the clocks of the ranks by the requests that they share, never by their wall clocks.
 
-This is exact only to about a router's latency. It keeps the reading of the files in step, and tells
-which recording ends first. A violation rests on the stricter bounds of ``offers``.
+This is exact only to about a message's latency. It keeps the reading of the files in step, and
+tells which recording ends first. A violation rests on the stricter bounds of ``offers``.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections import defaultdict
 from collections.abc import Sequence
 from statistics import median_low
@@ -18,8 +19,11 @@ from kvpoll.spec import trace
 SAMPLED: Final = 1024
 """Each rank keeps the times of so many requests: those with the lowest hashes, as its peers do."""
 
-MATCHED: Final = (("room", "room"), ("lease", "read"), ("prefill's prompt", "decode's prompt"))
-"""The kinds of samples that belong together. Two requests can have one prompt, so that is last."""
+MATCHED: Final = (("offer", "receipt"), ("room", "room"), ("prefill's prompt", "decode's prompt"))
+"""The kinds of samples that belong together, the most exact first.
+
+A paused server takes its requests in late, and two requests can have one prompt.
+"""
 
 _GOLDEN_RATIO: Final = 0x9E3779B97F4A7C15
 
@@ -45,21 +49,28 @@ def relate_unread(ranks: Sequence[Rank]) -> None:
     for first, second in MATCHED:
         firsts, seconds = ([each[kind] for each in samples] for kind in (first, second))
         for (one, other), leads_s in _leads(ranks, firsts, seconds):
-            # Decode gets a lease after prefill has made it, so the quickest one is the most exact.
-            relate(one, other, min(leads_s) if first == "lease" else median_low(leads_s))
+            # An offer arrives after it was sent, so the quickest one is the most exact.
+            relate(one, other, min(leads_s) if first == "offer" else median_low(leads_s))
 
 
 def _samples(rank: Rank) -> defaultdict[str, Sample]:
     samples: defaultdict[str, Sample] = defaultdict(dict)
     for event in rank.source.preview():
-        if isinstance(event, trace.Admitted):
-            kind = ("read" if event.decode else "lease") if rank.header.pulls else "room"
-            _add(samples[kind], event.pair[0], event.t)
+        if isinstance(event, trace.Sent):
+            _add(samples["offer"], _key_of(event.node, event), event.t)
+        elif isinstance(event, trace.Delivered):
+            _add(samples["receipt"], _key_of(event.sender, event), event.t)
+        elif isinstance(event, trace.Admitted) and not rank.header.pulls:
+            _add(samples["room"], event.pair[0], event.t)
         elif isinstance(event, recording.Prompted):
             kind = "decode's prompt" if event.leg == "decode" else "prefill's prompt"
             for digest in event.digests:
                 _add(samples[kind], digest, event.t)
     return samples
+
+
+def _key_of(owner: str, offer: trace.Sent | trace.Delivered) -> int:
+    return hash((zlib.crc32(owner.encode()), offer.incarnation.room, offer.serial))
 
 
 def _add(sample: Sample, key: int, t: float) -> None:
@@ -72,7 +83,11 @@ def _add(sample: Sample, key: int, t: float) -> None:
 def _leads(
     ranks: Sequence[Rank], firsts: Sequence[Sample], seconds: Sequence[Sample]
 ) -> list[tuple[tuple[Rank, Rank], list[float]]]:
-    """Return pairs of ranks with the differences of their times, the best connected first."""
+    """Return pairs of ranks with the differences of their times.
+
+    The ranks of one server come first, since they get a request together, and then the best
+    connected.
+    """
     moments: dict[int, Moment] = {}
     for rank, sample in zip(ranks, firsts, strict=True):
         for hashed, t in sample.items():
@@ -82,4 +97,5 @@ def _leads(
         for hashed in sample.keys() & moments.keys():
             first = moments[hashed]
             leads[first.rank, rank].append(sample[hashed] - first.t)
-    return sorted(leads.items(), key=lambda item: -len(item[1]))
+    servers = {pair: len({rank.header.server for rank in pair}) for pair in leads}
+    return sorted(leads.items(), key=lambda item: (servers[item[0]], -len(item[1])))

@@ -9,6 +9,7 @@ import io
 import json
 import math
 import os
+import re
 import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -27,6 +28,7 @@ HEADER_BYTES_MAX: Final = 1 << 16
 STARTED_MAX: Final = 1e10
 READ_ERRORS: Final = (OSError, EOFError, zlib.error)
 
+_PREVIEWED: Final = re.compile(b'"(?:Admitted|Prompted|Metadata)"')
 _DECODER: Final = msgspec.json.Decoder(Union[(*EVENTS.values(), *recording.RECORDS)])
 
 
@@ -151,11 +153,11 @@ class Source:
         return max(0, sum(_size(path) for path, _ in self._files.values()) - self._offset)
 
     def preview(self) -> Iterator[Any]:
-        """Yield at least the events with which requests begin, and leave them unread."""
+        """Yield at least the events by which clocks are related, and leave them unread."""
         for _, (path, _) in sorted(self._files.items()):
             with contextlib.suppress(*READ_ERRORS), _open_current(path) as file:
                 for line in file_limits.TRACE_LINE.lines(file, path):
-                    if b'"Admitted"' in line or b'"Prompted"' in line:
+                    if _PREVIEWED.search(line):
                         yield _decode(line)
 
     def events(self) -> Iterator[Any]:

@@ -18,6 +18,12 @@ CONTEXT_S: Final = 2.0
 OTHER_ROOMS_MAX: Final = 20
 """So many other rooms are shown too, if they were opened this close to the incident."""
 
+SUFFERED: Final = {
+    "unread": "was never read",
+    "recomputed": "was computed again",
+    "abandoned": "waited for its KV in vain",
+}
+
 Progress = Callable[[float, float], None]
 
 
@@ -86,7 +92,7 @@ def _victims(report: Report) -> Iterator[_Victim]:
 
 def _failed(outcome: Outcome) -> _Victim:
     node = outcome.ended.rank.name
-    what = "was never read" if outcome.result == "unread" else "failed"
+    what = SUFFERED.get(outcome.result, "failed")
     known = known_messages().get(outcome.cause)
     text = f"Request {outcome.id} {what} on {node} ({outcome.cause})."
     return _Victim(outcome.room, node, outcome.ended.t, f"{text} {known.means}" if known else text)

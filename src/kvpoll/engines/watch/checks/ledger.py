@@ -1,25 +1,42 @@
-"""Joins the legs that the ranks have recorded of each request, and concludes it once."""
+"""Joins the legs that the ranks have recorded of each request, and concludes it once.
+
+Until then it looks at the request every few seconds, to see whether it waits in vain.
+"""
 
 from __future__ import annotations
 
 import heapq
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.checks import causes, clocks
-from kvpoll.engines.watch.checks.causes import Diagnosis, Sides, end_of, rank_of
+from kvpoll.engines.watch.checks import causes, clocks, stalls
+from kvpoll.engines.watch.checks.causes import (
+    GRACE_S,
+    Diagnosis,
+    Result,
+    Sides,
+    began_of,
+    end_of,
+    rank_of,
+)
 from kvpoll.engines.watch.checks.offers import Transfer
-from kvpoll.engines.watch.checks.outcomes import Outcome
+from kvpoll.engines.watch.checks.outcomes import Outcome, Timing
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
+from kvpoll.engines.watch.checks.stalls import Starved
+from kvpoll.engines.watch.checks.work import STOPPED_S
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import Recent
 
-GRACE_S: Final = 5.0
-"""A request is concluded this long after a leg has ended, when the other ranks have been read."""
+LOOK_S: Final = 2.0
+"""The time between two looks at a request that waits."""
+
+LAG_MAX_S: Final = 30.0
+"""The longest that a rank's requests wait for the copy of a peer's files to catch up."""
 
 USES_MAX: Final = 64
 """So many requests of one room can be open."""
@@ -27,12 +44,18 @@ USES_MAX: Final = 64
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """Its legs on each side. digests: those of its prompt, in vLLM."""
+    """Its legs on each side.
+
+    digests: those of its prompt, in vLLM.
+    is_late: decode has got it only after its end on prefill, where it has been counted.
+    """
 
     prefill: list[Transfer] = field(default_factory=list)
     decode: list[Transfer] = field(default_factory=list)
     digests: tuple[int, ...] = ()
     is_concluded: bool = False
+    is_late: bool = False
+    number: int = field(default_factory=itertools.count().__next__)
 
     def takes(self, leg: Transfer) -> bool:
         """Return whether a leg in its room belongs to it, and not to a retry."""
@@ -44,6 +67,33 @@ class Request:
             return False
         return all(other.rank is not rank for other in side)
 
+    def is_over_for(self, leg: Transfer) -> bool:
+        """Return whether the first leg of a side comes when the request is due to be concluded."""
+        own, others = self.prefill, self.decode
+        if leg.role == "receiver":
+            own, others = others, own
+        return not own and all(
+            other.end == "Failed" and end_of(other).until(began_of(leg)) > GRACE_S
+            for other in others
+        )
+
+
+class Due(NamedTuple):
+    """A look at a request, at a time of one rank. waiter: its leg there, unless a leg has ended."""
+
+    t: float
+    number: int
+    request: Request
+    waiter: Transfer | None
+
+
+class Seen(NamedTuple):
+    """The end of a request, or with ``starved`` a wait. silent: as in ``Outcomes.wait``."""
+
+    outcome: Outcome
+    starved: Starved | None = None
+    silent: Moment | None = None
+
 
 class Ledger:
     """The open requests of all ranks.
@@ -51,15 +101,17 @@ class Ledger:
     unmatched: by prefill of vLLM, when a lease was last read by no decode that has recorded it.
     """
 
-    def __init__(self, ranks: list[Rank], conclude: Callable[[Outcome], None]) -> None:
+    def __init__(self, ranks: list[Rank], conclude: Callable[[Seen], None]) -> None:
         """ranks: all of them. The caller adds to this list."""
         self.unmatched: dict[Rank, float] = {}
         self._ranks = ranks
         self._conclude = conclude
         self._by_room: Recent[int, list[Request]] = Recent()
-        # The rooms whose request has ended on decode before prefill had it.
-        self._ended_early: Recent[int, None] = Recent()
-        self._due: defaultdict[Rank, list[tuple[float, int, Request]]] = defaultdict(list)
+        # By room: the role that has not got its request before the other one ended it. A server
+        # that was paused still takes those in.
+        self._missed: Recent[int, str] = Recent()
+        self._ends: defaultdict[Rank, list[Due]] = defaultdict(list)
+        self._looks: defaultdict[Rank, list[Due]] = defaultdict(list)
         self._numbers = itertools.count()
         # By digest: when a decode has last got that prompt without kv_transfer_params.
         self._unpaired: Recent[int, Moment] = Recent()
@@ -89,25 +141,30 @@ class Ledger:
         assert transfer.admitted is not None
         room = transfer.admitted.pair[0]
         is_decode = transfer.role == "receiver"
-        if is_decode:
-            self._ended_early.pop(room, None)
-        elif room in self._ended_early:
-            return
-        uses = self._by_room.get(room)
-        if uses is None:
-            uses = []
-            self._by_room.remember(room, uses)
+        uses = self._by_room.get(room, [])
         request = next((each for each in uses if each.takes(transfer)), None)
+        is_late = self._missed.get(room) == transfer.role
+        if not is_late:
+            self._missed.pop(room, None)
+        if request and request.is_over_for(transfer):
+            request, is_late = None, True
+        if is_late and not is_decode:
+            return
         if request is None:
-            request = Request()
+            request = Request(is_late=is_late)
+            self._by_room.remember(room, uses)
             uses.append(request)
             del uses[:-USES_MAX]
-        else:
+        elif not transfer.rank.header.pulls:
             other = (request.prefill or request.decode)[0]
             assert other.admitted is not None
             clocks.relate(rank_of(other), rank_of(transfer), transfer.admitted.t - other.admitted.t)
-        (request.decode if is_decode else request.prefill).append(transfer)
+        side = request.decode if is_decode else request.prefill
+        side.append(transfer)
         transfer.request = request
+        if (request.decode or request.prefill)[0] is transfer:
+            look_t = transfer.admitted.t + stalls.IN_VAIN_S + LOOK_S / 2
+            self._queue(rank_of(transfer), look_t + GRACE_S, request, transfer)
 
     def ended(self, transfer: Transfer) -> None:
         """A leg has reached its end."""
@@ -120,8 +177,11 @@ class Ledger:
         if transfer.end == "Failed" and transfer.role == "sender":
             self._queue(rank_of(transfer), transfer.ended_t + causes.HANG_S, request)
 
-    def _queue(self, rank: Rank, t: float, request: Request) -> None:
-        heapq.heappush(self._due[rank], (t, next(self._numbers), request))
+    def _queue(
+        self, rank: Rank, t: float, request: Request, waiter: Transfer | None = None
+    ) -> None:
+        queue = (self._looks if waiter else self._ends)[rank]
+        heapq.heappush(queue, Due(t, next(self._numbers), request, waiter))
 
     def prompted(self, rank: Rank, event: recording.Prompted) -> None:
         """A rank of vLLM has recorded the digests of a prompt."""
@@ -137,35 +197,68 @@ class Ledger:
 
     def conclude(self, is_final: bool) -> None:
         """Conclude the requests that are due, or all that can be, in the order of their ends."""
-        outcomes = [outcome for each in self._take_due(is_final) if (outcome := self._end(each))]
-        for outcome in sorted(outcomes, key=lambda outcome: -outcome.ended.age_s):
-            if outcome.ended.t >= outcome.ended.rank.since_t:
-                self._conclude(outcome)
+        seen = [each for due in _take_due(self._looks, is_final) for each in self._look(due)]
+        seen += [each for due in _take_due(self._ends, is_final) for each in self._end(due.request)]
+        for each in sorted(seen, key=lambda each: -each.outcome.ended.age_s):
+            if each.outcome.ended.t >= each.outcome.ended.rank.since_t:
+                self._conclude(each)
 
-    def _take_due(self, is_final: bool) -> Iterator[Request]:
-        for rank, due in self._due.items():
-            now_t = rank.t + rank.silent_s
-            while due and (is_final or due[0][0] <= now_t):
-                request = heapq.heappop(due)[-1]
-                if not request.is_concluded:
-                    yield request
+    def _look(self, due: Due) -> list[Seen]:
+        """Look at a request that may be waiting, and plan the next look."""
+        request, leg = due.request, due.waiter
+        assert leg is not None
+        rank = rank_of(leg)
+        at = Moment(rank, due.t - GRACE_S)
+        legs = _begun(request.decode, at) or request.prefill
+        if leg is not legs[0] or at.t > rank.t or not any(_waits(each, at) for each in legs):
+            return []
+        self._queue(rank, due.t + LOOK_S, request, leg)
+        return self._starved(request, self._sides(request), at)
 
-    def _end(self, request: Request) -> Outcome | None:
+    def _starved(self, request: Request, sides: Sides, at: Moment) -> list[Seen]:
+        if request.decode and not _begun(request.decode, at):
+            sides = self._sides(Request(request.prefill, number=request.number))
+        starved = stalls.starved(sides, at)
+        if starved is None or (request.is_late and not request.prefill):
+            return []
+        at = starved.until
+        cause = causes.inferred(sides, at, starved.cause, self._bootstraps) or starved.cause
+        if cause == causes.DECODE_STOPPED:
+            return []
+        silent = None
+        if cause == causes.PREFILL_STOPPED:
+            gone = causes.stopped(sides.prefills, at)[0]
+            silent = Moment(gone, at.on(gone) + causes.TOGETHER_S)
+        diagnosis = Diagnosis("abandoned", (request.decode or request.prefill)[0], cause)
+        outcome = _outcome(request, diagnosis, sides.prefills[0], _first(sides.decodes))
+        return [Seen(outcome._replace(began=starved.began, ended=at), starved, silent)]
+
+    @property
+    def _bootstraps(self) -> list[Rank]:
+        return [rank for rank in self._ranks if rank.role == "bootstrap"]
+
+    def _end(self, request: Request) -> list[Seen]:
         decisive = request.decode or request.prefill
         outcome = None
+        waits: list[Seen] = []
         if all(leg.end == "Success" for leg in decisive):
             outcome = self._moved(request)
         elif all(leg.end in ("", "Success") for leg in (*request.prefill, *request.decode)):
-            return None
-        elif request.prefill or decisive[0].cause != recording.GIVEN_BACK:
+            return []
+        elif not _is_no_request(request):
             sides = self._sides(request)
-            bootstraps = [rank for rank in self._ranks if rank.role == "bootstrap"]
-            diagnosis = causes.diagnose(sides, bootstraps)
+            diagnosis = causes.diagnose(sides, self._bootstraps)
             if _may_go_on(request, diagnosis):
-                return None
+                return []
+            if given_up := _given_up(request):
+                waits = self._starved(request, sides, given_up)
+            if waits and diagnosis.cause == causes.ABORTED:
+                cause = waits[0].outcome.cause
+                result: Result = "abandoned" if cause in stalls.CAUSES else "failed"
+                diagnosis = Diagnosis(result, diagnosis.leg, cause)
             outcome = self._suffered(request, sides, diagnosis)
         self._forget(request, has_moved=bool(outcome and outcome.result == "moved"))
-        return outcome
+        return [*waits, Seen(outcome)] if outcome else waits
 
     def _moved(self, request: Request) -> Outcome | None:
         if not request.decode:
@@ -178,7 +271,8 @@ class Ledger:
         if prefill:
             self._by_bootstrap.remember(leg.admitted.prefill[0], prefill)
         self._reached.remember((rank_of(leg).engine, leg.admitted.prefill[0]), None)
-        return _outcome(request, Diagnosis("moved", leg), prefill, rank_of(leg))
+        outcome = _outcome(request, Diagnosis("moved", leg), prefill, rank_of(leg))
+        return outcome._replace(timing=_timing(request))
 
     def _named(self, addresses: tuple[str, ...]) -> list[Rank]:
         return [self._by_address[address] for address in addresses if address in self._by_address]
@@ -198,16 +292,18 @@ class Ledger:
 
     def _suffered(self, request: Request, sides: Sides, diagnosis: Diagnosis) -> Outcome | None:
         leg = diagnosis.leg
-        for rank in causes.stopped([*sides.prefills, *sides.decodes], leg):
+        for rank in causes.stopped([*sides.prefills, *sides.decodes], end_of(leg)):
             rank.needed = end_of(leg)
-        decode = sides.decodes[0] if sides.decodes else None
+        decode = _first(sides.decodes)
         if request.digests and not request.decode:
             decode = self._computed_again(request)
             if decode:
                 diagnosis = Diagnosis("unread", leg, causes.PARAMETERS_DROPPED)
+        if request.is_late and not request.prefill and diagnosis.result == "abandoned":
+            return None
         if not leg.role and decode is None:
             return None  # An ordinary request, such as a health check.
-        return _outcome(request, diagnosis, sides.prefills[0] if sides.prefills else None, decode)
+        return _outcome(request, diagnosis, _first(sides.prefills), decode)
 
     def _computed_again(self, request: Request) -> Rank | None:
         """Return the decode that has got the same prompt without kv_transfer_params."""
@@ -229,10 +325,81 @@ class Ledger:
             uses.remove(request)
         if not uses:
             self._by_room.pop(room, None)
-        if not request.prefill and not has_moved:
-            self._ended_early.remember(room, None)
+        if not has_moved and not (request.prefill and request.decode) and not request.is_late:
+            self._missed.remember(room, "receiver" if request.prefill else "sender")
         for leg in legs:
             leg.request = None
+
+
+def _take_due(queues: dict[Rank, list[Due]], is_final: bool) -> Iterator[Due]:
+    for rank, queue in queues.items():
+        now_t = math.inf if is_final or not queue else _read_t(rank)
+        while queue and queue[0].t <= now_t:
+            due = heapq.heappop(queue)
+            if not due.request.is_concluded:
+                yield due
+
+
+def _first(ranks: list[Rank]) -> Rank | None:
+    return ranks[0] if ranks else None
+
+
+def _read_t(rank: Rank) -> float:
+    """Return up to which of its times a rank has been read, and its peers that still record."""
+    now_t = rank.t + rank.silent_s
+    ends_t = (peer.end.on(rank) for peer in rank.offsets if peer.silent_s < STOPPED_S)
+    return max(min(now_t, min(ends_t, default=now_t)), now_t - LAG_MAX_S)
+
+
+def _begun(legs: list[Transfer], at: Moment) -> list[Transfer]:
+    """Return the legs of one side, if it had the request by then."""
+    return legs if legs and began_of(legs[0]).until(at) >= 0 else []
+
+
+def _given_up(request: Request) -> Moment | None:
+    """Return when the wait for KV has ended: on decode, unless that did not have the request."""
+    of_prefill, of_decode = (
+        next((end_of(leg) for leg in legs if leg.end == "Failed"), None)
+        for legs in (request.prefill, request.decode)
+    )
+    return of_prefill if of_prefill and not _begun(request.decode, of_prefill) else of_decode
+
+
+def _waits(leg: Transfer, at: Moment) -> bool:
+    """Return whether a leg had not ended by then. One from before a gap never does."""
+    assert leg.admitted is not None
+    rank = rank_of(leg)
+    return leg.ended_t > at.on(rank) if leg.end else rank.open.get(leg.admitted.pair) is leg
+
+
+def _is_no_request(request: Request) -> bool:
+    """Return whether vLLM only gives an unknown lease back, or had no KV to lease."""
+    if not request.prefill:
+        return request.decode[0].cause == recording.GIVEN_BACK
+    return request.prefill[0].cause == recording.NEEDED_NO_KV
+
+
+def _timing(request: Request) -> Timing | None:
+    """Return how long a request has waited for its KV, unless its transfers are not recorded."""
+    leg = request.decode[0]
+    pulls = leg.rank.header.pulls
+    movers = [each for each in (request.decode if pulls else request.prefill) if each.busy_s]
+    if not movers:
+        return None
+    transfer_s = max(each.busy_s for each in movers)
+    waited_s = max(each.ended_t - each.admitted.t for each in request.decode if each.admitted)
+    if pulls:  # Decode gets the request only when prefill has computed it.
+        leased = (each for each in request.prefill if each.offered_t < math.inf)
+        waited_s += sum(each.offered_t - each.admitted.t for each in leased if each.admitted)
+    sizes = [each.sized for each in request.decode if each.sized]
+    return Timing(
+        transfer_s,
+        queue_s=max(0.0, waited_s - transfer_s),
+        tokens=max((size.tokens for size in sizes), default=0),
+        size_bytes=sum(size.size_bytes for size in sizes),
+        # With asynchronous scheduling, two passes run before the scheduler has a result.
+        unseen_s=2 * max((size.step_s for size in sizes), default=0.0),
+    )
 
 
 def _may_go_on(request: Request, diagnosis: Diagnosis) -> bool:
@@ -264,4 +431,5 @@ def _outcome(
         decode=decode,
         began=Moment(rank_of(first), first.admitted.t),
         ended=end_of(diagnosis.leg),
+        number=request.number,
     )

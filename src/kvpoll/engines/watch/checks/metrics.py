@@ -7,22 +7,33 @@ whole recordings again, and a counter would then rise for an old incident.
 from __future__ import annotations
 
 import contextlib
+import operator
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from prometheus_client import CollectorRegistry, start_http_server
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 from prometheus_client.registry import Collector
 
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.report import Report
+from kvpoll.engines.watch.checks.speeds import Speed, Spread
 from kvpoll.spec.source import BadInput
 
 PREFIX: Final = "kvpoll_watch_"
 READING_AGE: Final = f"{PREFIX}reading_age_seconds"
 PLACE: Final = ("server", "host")
+PAIR: Final = ("prefill", "decode")
+
+BUCKET_POWERS: Final = range(-10, 8)
+"""The histograms' buckets end at these powers of 2, which is from 1 ms to 128 s."""
 
 Samples = Iterable[tuple[tuple[str, ...], float]]
 
@@ -35,6 +46,24 @@ class Family(NamedTuple):
     help: str
     samples: Callable[[Report], Samples]
     merge: Callable[[float, float], float] = max
+
+
+class Histogram(NamedTuple):
+    """One metric with the times of each pair."""
+
+    name: str
+    help: str
+    spread: Callable[[Speed], Spread]
+
+
+def _pair(speed: Speed) -> tuple[str, str]:
+    return speed.prefill.header.server, speed.decode.header.server
+
+
+def _slow(report: Report) -> Samples:
+    for speed in report.speeds:
+        if speed.slowdowns and speed.slowdowns[-1].is_ongoing:
+            yield _pair(speed), _age_s(speed.slowdowns[-1].first.ended)
 
 
 def _place(rank: Rank) -> tuple[str, str]:
@@ -79,8 +108,14 @@ FAMILIES: Final = (
         "Requests that have ended.",
         lambda report: report.counts.items(),
     ),
+    Family("outage", (*PAIR, "cause"), "1 while the requests of a live pair get no KV.", _outages),
+    Family("slow_seconds", PAIR, "For how long the transfers of a pair have been slow.", _slow),
     Family(
-        "outage", ("prefill", "decode", "cause"), "1 while a live pair keeps failing.", _outages
+        "transfer_bytes_total",
+        PAIR,
+        "The size of the KV that has arrived.",
+        lambda report: ((_pair(speed), speed.size_bytes.total) for speed in report.speeds),
+        operator.add,
     ),
     Family(
         "finding_age_seconds",
@@ -111,6 +146,15 @@ FAMILIES: Final = (
     Family("recording_ranks", ("role",), "Ranks whose recordings grow.", _recording),
 )
 
+HISTOGRAMS: Final = (
+    Histogram("transfer_seconds", "The time of a request's transfers.", lambda it: it.transfer_s),
+    Histogram(
+        "queue_seconds",
+        "The rest of its wait for KV: the queues, and prefill's forward pass.",
+        lambda it: it.queue_s,
+    ),
+)
+
 
 class Metrics(Collector):
     """Call ``update`` after each look. Any thread may collect."""
@@ -121,7 +165,10 @@ class Metrics(Collector):
 
     def update(self, report: Report) -> None:
         """Replace the values."""
-        self._families = [_metric(family, report) for family in FAMILIES]
+        self._families = [
+            *(_metric(family, report) for family in FAMILIES),
+            *(_histogram(histogram, report) for histogram in HISTOGRAMS),
+        ]
         self._updated_s = time.monotonic()
 
     def collect(self) -> Iterator[Metric]:
@@ -133,11 +180,27 @@ class Metrics(Collector):
 def _metric(family: Family, report: Report) -> Metric:
     values: dict[tuple[str, ...], float] = {}
     for labels, value in family.samples(report):
-        values[labels] = family.merge(value, values.get(labels, value))
+        values[labels] = family.merge(value, values[labels]) if labels in values else value
     kind = CounterMetricFamily if family.name.endswith("_total") else GaugeMetricFamily
     metric = kind(PREFIX + family.name, family.help, labels=family.labels)
     for labels, value in values.items():
         metric.add_metric(labels, value)
+    return metric
+
+
+def _histogram(histogram: Histogram, report: Report) -> Metric:
+    # A restarted server has its predecessor's labels.
+    by_pair = defaultdict(list)
+    for speed in report.speeds:
+        by_pair[_pair(speed)].append(histogram.spread(speed))
+    metric = HistogramMetricFamily(PREFIX + histogram.name, histogram.help, labels=PAIR)
+    for labels, spreads in by_pair.items():
+        buckets = [
+            (str(2.0**power), sum(spread.up_to(power) for spread in spreads))
+            for power in BUCKET_POWERS
+        ]
+        buckets.append(("+Inf", sum(spread.count for spread in spreads)))
+        metric.add_metric(labels, buckets, sum(spread.total for spread in spreads))
     return metric
 
 

@@ -9,6 +9,7 @@ from kvpoll.engines.watch.checks.findings import Harm, New
 from kvpoll.engines.watch.checks.outcomes import Outage
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
 from kvpoll.engines.watch.checks.report import Report
+from kvpoll.engines.watch.checks.speeds import Slowdown
 from kvpoll.engines.watch.checks.waits import Silence, Wait
 from kvpoll.spec.messages import known_messages
 
@@ -28,7 +29,8 @@ CONSEQUENCES: Final = {
 class Notice(NamedTuple):
     """One line of the stream.
 
-    * kind: that of a finding, or "outage", "recovered", "long_wait", "silent_rank" or "hole".
+    * kind: that of a finding, or "outage", "recovered", "slow", "long_wait", "silent_rank" or
+      "hole".
     * text: the evidence of a finding, or else the sentence.
     * details: further keys for JSON.
     """
@@ -85,6 +87,23 @@ def silence_in_words(silence: Silence) -> str:
     return f"{silence.node} has been silent for {silence.for_s:,.0f} s{replaced}"
 
 
+def duration_in_words(seconds: float | None) -> str:
+    """Format a time with two or three digits, or "-" for None."""
+    if seconds is None:
+        return "-"
+    return f"{1000 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:,.1f} s"
+
+
+def slowdown_in_words(slowdown: Slowdown) -> str:
+    """Say which pair is slow, and how slow."""
+    first = slowdown.first
+    usual = f", and usually {duration_in_words(slowdown.usual_s)}" if slowdown.usual_s else ""
+    return (
+        f"{pair_in_words(first.prefill, first.decode)} is slow: a transfer takes "
+        f"{duration_in_words(slowdown.times_s.quantile(0.5))}{usual}"
+    )
+
+
 class Notices:
     """Gives notice of a condition when it begins, and again if it returns."""
 
@@ -106,6 +125,10 @@ def _all_in(report: Report) -> Iterator[tuple[Hashable, Notice]]:
             sentence = f"{pair_in_words(outage.first.prefill, outage.first.decode)} serves again"
             notice = Notice("recovered", outage.recovered, sentence, details=outage.as_json())
             yield (outage, "recovered"), notice
+    for slowdown in report.slowdowns:
+        first = slowdown.first
+        notice = Notice("slow", first.ended, slowdown_in_words(slowdown), first.id)
+        yield slowdown, notice._replace(details=slowdown.as_json())
     for wait in report.waits:
         notice = Notice("long_wait", wait.began, wait_in_words(wait), wait.ids[0])
         yield (wait.rank, wait.awaited), notice._replace(details=wait.as_json())

@@ -71,6 +71,7 @@ class Party(Protocol):
     t: float
     since_t: float
     paired: int
+    offsets: dict[Any, Lead]
 
     def add_of_peer(self, receipt: Receipt, offer: Offer, done: Activity | Commit) -> None:
         """Have checked what a peer has done with pages of this rank."""
@@ -85,6 +86,11 @@ class Transfer:
     receipts: the offers that it has received, by the address of their owner.
     end: the first of "Success", "Failed" and "Absent" that it has reached, or "".
     ended_t, cause, last_poll: when it did, why, and from which poll.
+    found_t: when it left Bootstrapping. This and the next two are infinite until they happen.
+    offered_t: when it offered its pages, or first received an offer.
+    posted_t, settled_t: when its first transfer began, and its latest one ended.
+    busy_s: for how long one of its transfers has run.
+    is_computed: prefill has its last chunk.
     request: what ``ledger`` knows of it on all ranks.
     """
 
@@ -101,6 +107,13 @@ class Transfer:
     ended_t: float = 0.0
     cause: str | None = None
     last_poll: str = ""
+    found_t: float = math.inf
+    offered_t: float = math.inf
+    posted_t: float = math.inf
+    settled_t: float = -math.inf
+    busy_s: float = 0.0
+    is_computed: bool = False
+    sized: recording.Sized | None = None
     request: Any = None
 
     @property
@@ -241,6 +254,7 @@ class Offers:
         best = leads.get(peer)
         if best is None or abs(t - best.t) > LEAD_AGE_S or lead.seconds < best.at(t):
             best = leads[peer] = lead
+        _note_offset(offer.transfer.rank, peer, lead)
         receipt.offer = offer
         receipt.lead = Lead(best.at(t), t)
         offer.transfer.paired()
@@ -248,3 +262,11 @@ class Offers:
         for done in receipt.backlog:
             receipt.add(done)
         receipt.backlog = ()
+
+
+def _note_offset(owner: Party, peer: Party, lead: Lead) -> None:
+    """Keep the quickest message. After a long pause, the next one may have waited all that time."""
+    best = owner.offsets.get(peer)
+    if best is None or lead.seconds < best.at(lead.t):
+        owner.offsets[peer] = lead
+        peer.offsets[owner] = Lead(-lead.seconds, lead.t - lead.seconds)

@@ -1,6 +1,7 @@
 """Counts what has become of the requests, groups their failures, and finds the outages.
 
-An outage is judged for each pair of servers, and for each pair of their DP ranks.
+An outage is judged for each pair of servers, and for each pair of their DP ranks. Either their
+requests keep failing, or they have stalled, which ``stalls`` decides.
 """
 
 from __future__ import annotations
@@ -10,9 +11,12 @@ from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from kvpoll.engines.watch.checks import causes
+from kvpoll.engines.watch.checks import causes, stalls
 from kvpoll.engines.watch.checks.causes import Result
 from kvpoll.engines.watch.checks.ranks import Moment, Rank, iso_time
+from kvpoll.engines.watch.checks.stalls import Stall, Starved
+from kvpoll.engines.watch.checks.work import STOPPED_S
+from kvpoll.spec.invariants.monitor import Recent
 from kvpoll.spec.messages import LogMessage, known_messages
 
 LISTED_MAX: Final = 1000
@@ -35,8 +39,29 @@ SERVED_MAX: Final = 1024
 """A prefill remembers so many seconds in which it has served. That outlasts any usual timeout."""
 
 
+HELD_MAX: Final = 10_000
+"""So many waits for a silent prefill are kept, in case it was only suspended."""
+
+
+class Timing(NamedTuple):
+    """How a request has got its KV. A size is 0 if it is not recorded.
+
+    queue_s: the rest of its wait, in the queues of both servers and in prefill's forward pass.
+    unseen_s: by how much ``transfer_s`` may be too long.
+    """
+
+    transfer_s: float
+    queue_s: float
+    tokens: int
+    size_bytes: int
+    unseen_s: float
+
+
 class Outcome(NamedTuple):
-    """One concluded request. prefill, decode: a rank of each side, if it is known."""
+    """One request, at its end or during a wait.
+
+    prefill, decode: a rank of each side, if it is known. number: no other request has it.
+    """
 
     result: Result
     cause: str
@@ -47,6 +72,13 @@ class Outcome(NamedTuple):
     decode: Rank | None
     began: Moment
     ended: Moment
+    number: int
+    timing: Timing | None = None
+
+    @property
+    def dp_ranks(self) -> tuple[int, int]:
+        """The DP ranks of its two sides."""
+        return self.prefill.dp if self.prefill else 0, self.decode.dp if self.decode else 0
 
 
 def server_json(rank: Rank | None) -> dict[str, str] | None:
@@ -73,6 +105,13 @@ class Group:
     requests: list[Outcome] = field(default_factory=list)
 
     @property
+    def is_harmless(self) -> bool:
+        """Whether their clients have left of their own accord, or decode is set up this way."""
+        if self.first.result == "abandoned":
+            return self.first.cause in (causes.ABORTED, causes.PIPELINE_ABORT)
+        return self.first.cause in causes.INTENDED
+
+    @property
     def explanation(self) -> LogMessage | None:
         """Its entry in the log reader's catalogue."""
         return known_messages().get(self.first.cause)
@@ -97,11 +136,12 @@ class Group:
 
 @dataclass(eq=False)
 class Outage:
-    """A time in which the transfers of a live pair kept failing.
+    """A time in which the requests of a live pair kept getting no KV.
 
     opening_cause: the most frequent cause when it was recognized.
     recovered: when the pair served again.
     relapses: how often it has failed again soon after that.
+    counted: the cause of each of its latest requests, by number.
     """
 
     first: Outcome
@@ -110,11 +150,18 @@ class Outage:
     opening_cause: str = ""
     recovered: Moment | None = None
     relapses: int = 0
+    counted: Recent[int, str] = field(default_factory=Recent)
 
     @property
     def cause(self) -> str:
         """The most frequent cause."""
-        return self.causes.most_common(1)[0][0]
+        return self.ranked_causes[0]
+
+    @property
+    def ranked_causes(self) -> list[str]:
+        """The causes, the most frequent first. Any stall fills decode's queue, so that is last."""
+        ranked = [cause for cause, count in self.causes.most_common() if count]
+        return sorted(ranked, key=lambda cause: cause == stalls.DECODE_IDLE)
 
     @property
     def is_ongoing(self) -> bool:
@@ -123,9 +170,13 @@ class Outage:
         return self.recovered is None and all(rank.is_recording for rank in ranks)
 
     def add(self, outcome: Outcome) -> None:
-        """Count one more failure."""
+        """Count a request. If it has been counted during its wait, this is its cause now."""
+        if earlier := self.counted.get(outcome.number):
+            self.causes[earlier] -= 1
+        self.counted.remember(outcome.number, outcome.cause)
         self.causes[outcome.cause] += 1
-        self.latest = outcome
+        if not self.recovered:
+            self.latest = outcome
 
     def as_json(self) -> dict[str, Any]:
         """Return it as a JSON object."""
@@ -142,7 +193,7 @@ class Outage:
         }
 
 
-class _Window:
+class Window:
     """The last transfers between two parties. None stands for a success."""
 
     def __init__(self) -> None:
@@ -171,39 +222,69 @@ class _Window:
 
 
 class _Pair:
-    """Judges one pair of servers."""
+    """Judges one pair of servers, or the waits on a prefill for which no decode is known."""
 
     def __init__(self, outages: list[Outage]) -> None:
+        self.outage: Outage | None = None
         self._outages = outages
-        self._outage: Outage | None = None
-        self._whole = _Window()
+        self._whole = Window()
+        self._stall = Stall()
         # One broken pair of DP ranks can be a small share of the whole.
-        self._by_dp: defaultdict[tuple[int, int], _Window] = defaultdict(_Window)
+        self._by_dp: defaultdict[tuple[int, int], Window] = defaultdict(Window)
+        self._stall_by_dp: defaultdict[tuple[int, int], Stall] = defaultdict(Stall)
+        self._waiting: Recent[int, Outcome] = Recent()
 
-    def add(self, outcome: Outcome, dp_ranks: tuple[int, int]) -> None:
-        outage = self._outage
-        if outcome.result == "moved":
-            self._whole.succeed()
-            if dp_ranks in self._by_dp:
-                self._by_dp[dp_ranks].succeed()
-            windows = (self._whole, *self._by_dp.values())
-            if outage and not outage.recovered and not any(each.is_failing for each in windows):
-                outage.recovered = outcome.ended
-            return
+    def serve(self, outcome: Outcome, dp_ranks: tuple[int, int]) -> None:
+        self._whole.succeed()
+        if dp_ranks in self._by_dp:
+            self._by_dp[dp_ranks].succeed()
+        if self._stall.is_failing:
+            # Not every pair of DP ranks need be used again.
+            self._stall_by_dp.clear()
+        self._stall.arrive(outcome.ended)
+        self._stall_by_dp[dp_ranks].arrive(outcome.ended)
+        if self.outage and not self.outage.recovered:
+            judges: list[Window | Stall] = [self._whole, *self._by_dp.values()]
+            judges += self._stall_by_dp.values()
+            if not any(each.is_failing for each in judges):
+                self.outage.recovered = outcome.ended
+
+    def fail(self, outcome: Outcome) -> None:
         failures = self._whole.fail(outcome)
         if failures:
             self._by_dp.clear()
         else:
-            failures = self._by_dp[dp_ranks].fail(outcome)
-        if outage and not outage.recovered:
-            outage.add(outcome)
-        elif failures and outage and outage.recovered and outage.recovered.age_s < RELAPSE_S:
+            failures = self._by_dp[outcome.dp_ranks].fail(outcome)
+        self._join([outcome] if self.outage and not self.outage.recovered else failures)
+
+    def wait(self, outcome: Outcome, starved: Starved) -> None:
+        self._waiting.remember(outcome.number, outcome)
+        numbers = self._stall.add(outcome.number, starved)
+        if not numbers:
+            numbers = self._stall_by_dp[outcome.dp_ranks].add(outcome.number, starved)
+        waits = [self._waiting[number] for number in numbers if number in self._waiting]
+        if waits and self._join(waits):
+            assert self.outage is not None
+            first = min(waits, key=lambda wait: wait.began.on(starved.began.rank))
+            self.outage.first = first._replace(ended=first.began)
+            self.outage.latest = outcome
+
+    def _join(self, outcomes: list[Outcome]) -> bool:
+        """Count these requests in an outage, and return whether it is a new one."""
+        outage = self.outage
+        if not outcomes:
+            return False
+        if outage and outage.recovered and outage.recovered.until(outcomes[-1].ended) < RELAPSE_S:
             outage.recovered = None
             outage.relapses += 1
-            for failure in failures:
-                outage.add(failure)
-        elif failures:
-            self._outage = _begin(failures, self._outages)
+        if outage is None or outage.recovered:
+            if outage:
+                outage.counted.clear()
+            self.outage = _begin(outcomes, self._outages)
+            return True
+        for outcome in outcomes:
+            outage.add(outcome)
+        return False
 
 
 class _Prefill:
@@ -249,7 +330,7 @@ class _Prefill:
         return max(later, key=lambda served: served.age_s, default=None)
 
     def _has_live_decode(self, outcome: Outcome) -> bool:
-        stopped_s = outcome.ended.age_s + causes.STOPPED_S
+        stopped_s = outcome.ended.age_s + STOPPED_S
         return not self._decodes or any(rank.silent_s < stopped_s for rank in self._decodes)
 
 
@@ -274,6 +355,9 @@ class Outcomes:
         self.outages: list[Outage] = []
         self._pairs: defaultdict[tuple[str, str], _Pair] = defaultdict(lambda: _Pair(self.outages))
         self._prefills: defaultdict[str, _Prefill] = defaultdict(lambda: _Prefill(self.outages))
+        self._held: defaultdict[Rank, deque[tuple[float, Outcome, Starved]]] = defaultdict(
+            lambda: deque(maxlen=HELD_MAX)
+        )
 
     @property
     def totals(self) -> dict[Result, int]:
@@ -294,10 +378,44 @@ class Outcomes:
             return
         if outcome.cause in causes.NO_OUTAGE:
             return
-        if decode:
-            self._pairs[prefill.engine, decode.engine].add(outcome, (prefill.dp, decode.dp))
-        if outcome.result == "moved" or not decode:
+        pair = self._pair_of(outcome)
+        if outcome.result == "moved":
+            pair.serve(outcome, outcome.dp_ranks)
+            self._pairs[prefill.engine, ""].serve(outcome, (prefill.dp, 0))
             self._prefills[prefill.engine].add(outcome)
+        elif pair.outage and outcome.number in pair.outage.counted:
+            # A timeout says less than the wait before it has shown.
+            if outcome.cause not in (*causes.TIMEOUTS, causes.LEASE_EXPIRED, causes.UNKNOWN):
+                pair.outage.add(outcome)
+        elif decode:
+            pair.fail(outcome)
+        else:
+            self._prefills[prefill.engine].add(outcome)
+
+    def wait(self, outcome: Outcome, starved: Starved, silent: Moment | None) -> None:
+        """Add a request that waits in vain.
+
+        silent: a moment at which a prefill rank that it needs had stopped recording. The wait then
+        counts only once that rank records again, since a dead server is no live one.
+        """
+        if silent is None:
+            self._pair_of(outcome).wait(outcome, starved)
+        else:
+            self._held[silent.rank].append((silent.t, outcome, starved))
+            self.add_held()
+
+    def add_held(self) -> None:
+        """Add the waits for ranks that have turned out to be alive."""
+        for rank, held in self._held.items():
+            while held and rank.t > held[0][0]:
+                _, outcome, starved = held.popleft()
+                self._pair_of(outcome).wait(outcome, starved)
+
+    def _pair_of(self, outcome: Outcome) -> _Pair:
+        prefill, decode = (
+            rank.engine if rank else "" for rank in (outcome.prefill, outcome.decode)
+        )
+        return self._pairs[prefill, decode]
 
     def _group(self, outcome: Outcome) -> None:
         engines = (rank.engine if rank else "" for rank in (outcome.prefill, outcome.decode))

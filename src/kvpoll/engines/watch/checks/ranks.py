@@ -17,12 +17,14 @@ from kvpoll.engines.watch.checks.offers import (
     Activity,
     Commit,
     Key,
+    Lead,
     Offer,
     Offers,
     Receipt,
     SharedPages,
     Transfer,
 )
+from kvpoll.engines.watch.checks.work import Work
 from kvpoll.spec import trace
 from kvpoll.spec.invariants.monitor import GONE, Recent
 from kvpoll.spec.node_name import NodeName
@@ -33,6 +35,12 @@ KEPT: Final = 2048
 """A rank remembers so many request ids, failed rooms and peers."""
 
 SILENT_S: Final = 10.0
+
+STALL_S: Final = 20.0
+"""A pair has stalled when requests have waited in vain for this long, and none has got its KV."""
+
+PRESUMED_S: Final = STALL_S - 2.0
+"""Without samples of its scheduler, a prefill is taken to compute a request that is this old."""
 
 ENDS: Final = TERMINAL_POLLS | GONE
 
@@ -55,7 +63,15 @@ class Moment(NamedTuple):
 
     def on(self, other: Rank) -> float:
         """Return it as a time of another rank, which must be related."""
+        if other is self.rank:
+            return self.t
+        if offset := self.rank.offsets.get(other):
+            return self.t + offset.seconds
         return other.t + other.silent_s - self.age_s
+
+    def until(self, later: Moment) -> float:
+        """Return the seconds from it to another moment."""
+        return later.on(self.rank) - self.t
 
     def as_json(self) -> dict[str, str]:
         """Return its place and its time."""
@@ -96,6 +112,8 @@ class Rank:
     * since_t: nothing before it is reported.
     * related, origin: the ranks that share requests with it, also through others, and its time 0
       on their common clock.
+    * offsets: by each rank with which it has exchanged an offer, how far that one's clock is ahead.
+      These follow the clocks' drift, and do not depend on when the files are read.
     * silent_s: for how long it is known to have recorded nothing.
     * behind_s: how much longer that is by the wall clocks of unrelated ranks. No verdict uses it.
     * paired: how many requests have got their KV here, and are in a peer's recording too.
@@ -130,6 +148,8 @@ class Rank:
         self.since_t = -math.inf
         self.related: list[Rank] = [self]
         self.origin = self.header.started
+        self.offsets: dict[Rank, Lead] = {}
+        self.work = Work()
         self.silent_s = 0.0
         self.behind_s = 0.0
         self.has_exited = False
@@ -172,6 +192,11 @@ class Rank:
     def end(self) -> Moment:
         """The end of what has been read."""
         return Moment(self, self.t)
+
+    @property
+    def peers(self) -> list[Rank]:
+        """The ranks with which it has exchanged an offer."""
+        return list(self.offsets)
 
     @property
     def is_recording(self) -> bool:
@@ -231,6 +256,8 @@ class Rank:
         pair = event.incarnation.pair
         transfer = self._transfer(pair)
         transfer.role = event.role
+        if poll == "WaitingForInput":
+            transfer.found_t = min(transfer.found_t, event.t)
         if poll in ENDS and not transfer.end:
             self._end(transfer, event)
         if poll not in GONE:
@@ -267,8 +294,11 @@ class Rank:
         transfer = self._transfer(event.incarnation.pair)
         transfer.offer = Offer(transfer, event.incarnation, event.t, event.pages, self._shared)
         transfer.since_t = event.t
+        transfer.offered_t = event.t
         transfer.peers = ()
         self._shared = None
+        if self.header.pulls:  # A short forward pass may fall between two samples.
+            self.work.computing.add(event.t, event.t)
         self.holdings.reserve(transfer.offer)
 
     def _release(self, event: trace.Released) -> None:
@@ -292,6 +322,7 @@ class Rank:
             return
         receipt = Receipt(transfer, event.incarnation, event.t)
         transfer.receipts[event.sender] = receipt
+        transfer.offered_t = min(transfer.offered_t, event.t)
         self._offers.received(receipt, Key(event.sender, event.incarnation.room, event.serial))
         self.addressed.remember(event.sender, event.t)
         # A lease comes through the router, and may outlive its owner.
@@ -312,11 +343,17 @@ class Rank:
         if transfer is not None and owner in transfer.receipts:
             self.writes[event.write] = Write(transfer.receipts[owner], owner, event.t, event.t)
             transfer.since_t = event.t
+            transfer.posted_t = min(transfer.posted_t, event.t)
 
     def _settle(self, event: trace.WriteSettled) -> None:
         write = self.writes.pop(event.write, None)
         if write is None:
             return
+        transfer = write.receipt.transfer
+        # A chunk goes to several ranks at once.
+        transfer.busy_s += event.t - max(write.posted_t, transfer.settled_t)
+        transfer.settled_t = event.t
+        self.work.transfer(write.owner, write.posted_t, event.t, event.ok)
         if self.header.pulls:
             write.receipt.read = Commit(write.posted_t, event.t)
         else:
@@ -353,9 +390,32 @@ class Rank:
             self._is_in_gap = False
             self.gap_t = self.t
             self.gaps -= self.t < self.since_t
-        if not self.header.pulls:
-            for write in self.writes.values():
+        for write in self.writes.values():
+            self.work.transfer(write.owner, write.posted_t, self.t)
+            if not self.header.pulls:
                 self._pass_on(write)
+        if not self.work.is_sampled and self._may_be_computing():
+            self.work.note("long_step", self.t)
+        self.work.alive.add(self.t, self.t)
+
+    def _may_be_computing(self) -> bool:
+        return not self.header.pulls and any(
+            each.role == "sender" and each.admitted and not each.end
+            for each in self.open.values()
+            if max(each.offered_t, each.settled_t) <= self.t - PRESUMED_S
+        )
+
+    def _sample(self, event: recording.Sampled) -> None:
+        self.work.is_sampled = True
+        self.work.note(event.state, event.t)
+
+    def _size(self, event: recording.Sized) -> None:
+        if transfer := self.open.get(event.pair):
+            transfer.sized = event
+
+    def _compute(self, event: recording.LastChunk) -> None:
+        if transfer := self.open.get(event.pair):
+            transfer.is_computed = True
 
     def _prompt(self, event: recording.Prompted) -> None:
         self._fleet.prompted(self, event)
@@ -381,5 +441,8 @@ _HANDLERS: Final[dict[type, Callable[[Rank, Any], None]]] = {
     trace.Marked: Rank._mark,
     recording.Prompted: Rank._prompt,
     recording.Unregistered: Rank._give_up,
+    recording.Sampled: Rank._sample,
+    recording.Sized: Rank._size,
+    recording.LastChunk: Rank._compute,
     trace.NodeStopped: Rank._exit,
 }

@@ -12,10 +12,11 @@ from kvpoll.engines.watch.checks import clocks, report
 from kvpoll.engines.watch.checks.files import Source, read_header, trace_names
 from kvpoll.engines.watch.checks.findings import Findings, New
 from kvpoll.engines.watch.checks.holes import holes_in
-from kvpoll.engines.watch.checks.ledger import Ledger
+from kvpoll.engines.watch.checks.ledger import Ledger, Seen
 from kvpoll.engines.watch.checks.offers import Offers, Party
 from kvpoll.engines.watch.checks.outcomes import Outcomes
 from kvpoll.engines.watch.checks.ranks import Moment, Rank
+from kvpoll.engines.watch.checks.speeds import Speeds
 from kvpoll.engines.watch.checks.waits import silences_of, waits_of
 from kvpoll.spec.trace import Violated
 
@@ -59,7 +60,8 @@ class Recordings:
         self._offers = Offers()
         self._findings = Findings()
         self._outcomes = Outcomes()
-        self._ledger = Ledger(self.ranks, self._outcomes.add)
+        self._speeds = Speeds()
+        self._ledger = Ledger(self.ranks, self._count)
         self._starts: Counter[tuple[str, str, str]] = Counter()
         self._engines: dict[str, dict[tuple[str, int], int]] = {}
         # By rank: when, on the caller's clock, its files were found or last grew.
@@ -155,7 +157,15 @@ class Recordings:
         self._measure_silences()
         for rank in self.ranks:
             rank.holdings.check(rank.t - max(0.0, SETTLE_S - rank.silent_s))
+        self._outcomes.add_held()
         self._ledger.conclude(is_final=False)
+
+    def _count(self, seen: Seen) -> None:
+        if seen.starved:
+            self._outcomes.wait(seen.outcome, seen.starved, seen.silent)
+        else:
+            self._outcomes.add(seen.outcome)
+            self._speeds.add(seen.outcome)
 
     def _measure_silences(self) -> None:
         """Compare each rank with those related to it, unless it has been seen to grow."""
@@ -164,8 +174,11 @@ class Recordings:
             begun = [rank for rank in related if rank.t >= rank.first_t] or related
             now = max(rank.origin + rank.t + idle_s[rank] for rank in begun)
             for rank in related:
-                is_followed = rank in self._followed
-                rank.silent_s = idle_s[rank] if is_followed else now - rank.origin - rank.t
+                rank.silent_s = now - rank.origin - rank.t
+                if rank in self._followed:
+                    # One look may cover a whole pause of the rank, if the checker was held up.
+                    unread_s = rank.next_t - rank.t if rank.next_t < math.inf else 0.0
+                    rank.silent_s = max(idle_s[rank], min(rank.silent_s, unread_s))
 
     def _compare_wall_clocks(self) -> None:
         """Nothing else shows that ranks have stopped long before others that are unrelated."""
@@ -226,6 +239,7 @@ class Recordings:
             paired=report.count_requests(ranks, lambda rank: rank.paired),
             groups=list(self._outcomes.groups.values()),
             outages=list(self._outcomes.outages),
+            speeds=list(self._speeds),
             findings=self._findings.all,
             waits=waits,
             silences=[each for each in silences if each.rank in current or each.is_needed],

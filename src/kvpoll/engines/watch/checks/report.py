@@ -12,6 +12,7 @@ from kvpoll.engines.watch.checks.findings import Finding, Harm
 from kvpoll.engines.watch.checks.holes import Hole
 from kvpoll.engines.watch.checks.outcomes import Group, Outage, Outcome
 from kvpoll.engines.watch.checks.ranks import Moment, Rank, iso_time
+from kvpoll.engines.watch.checks.speeds import Slowdown, Speed
 from kvpoll.engines.watch.checks.waits import Silence, Wait
 from kvpoll.engines.watch.recording import Header
 from kvpoll.spec.conclusion import Conclusion
@@ -28,6 +29,7 @@ class Report:
     still_open: how many have not ended yet.
     paired: how many of those that have moved KV are in the recordings of both sides.
     groups: those that have not moved KV, by cause and pair of servers.
+    speeds: the transfers of each pair of servers.
     """
 
     processes: list[Rank]
@@ -38,6 +40,7 @@ class Report:
     paired: int
     groups: list[Group]
     outages: list[Outage]
+    speeds: list[Speed]
     findings: list[Finding]
     waits: list[Wait]
     silences: list[Silence]
@@ -71,9 +74,20 @@ class Report:
         return self.requests["moved"]
 
     @property
+    def hung(self) -> int:
+        """How many of the abandoned requests had waited for their KV in vain."""
+        abandoned = (group for group in self.groups if group.first.result == "abandoned")
+        return sum(group.count for group in abandoned if not group.is_harmless)
+
+    @property
+    def slowdowns(self) -> list[Slowdown]:
+        """The times in which a pair was slow."""
+        return [slowdown for speed in self.speeds for slowdown in speed.slowdowns]
+
+    @property
     def suffered(self) -> list[Outcome]:
-        """The listed requests that have failed or were never read, those of an outage first."""
-        groups = [group for group in self.groups if group.first.result != "abandoned"]
+        """The listed requests that should have got KV and have not, those of an outage first."""
+        groups = [group for group in self.groups if not group.is_harmless]
         listed = [request for group in groups for request in group.requests]
         return [*(outage.first for outage in self.outages), *listed]
 
@@ -162,6 +176,8 @@ class Report:
             "requests": {**self.requests, "open": self.still_open},
             "outages": [outage.as_json() for outage in self.outages],
             "failures": [group.as_json() for group in self.groups],
+            "transfers": [speed.as_json() for speed in self.speeds],
+            "slow": [slowdown.as_json() for slowdown in self.slowdowns],
             "wrong_kv": self.wrong_kv,
             "exposed": self.exposed,
             "findings": list(map(_finding_json, self.findings)),

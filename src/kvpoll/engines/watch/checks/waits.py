@@ -151,6 +151,8 @@ def _long_waits(rank: Rank, peers: _Peers) -> Iterator[tuple[Transfer, str]]:
         if transfer in writing:
             verb = "its read from" if rank.header.pulls else "its write to"
             yield transfer, f"{verb} {peers.named(writing[transfer], room)}"
+        elif transfer.role == "sender" and transfer.end == "Failed":
+            continue  # SGLang never clears the room of a request that is aborted in its queue.
         elif rank.header.pulls:
             yield transfer, _awaited_in_vllm(transfer)
         else:
@@ -159,7 +161,7 @@ def _long_waits(rank: Rank, peers: _Peers) -> Iterator[tuple[Transfer, str]]:
 
 def _awaited_in_vllm(transfer: Transfer) -> str:
     if transfer.role == "sender":
-        return "decode to read its blocks"
+        return "decode to read its blocks" if transfer.offer else "its own forward pass"
     return "free blocks or a place in the batch"
 
 

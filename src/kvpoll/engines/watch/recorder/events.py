@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from kvpoll.engines.watch import recording
 from kvpoll.spec import trace
@@ -33,6 +33,14 @@ class Transfer:
     prefill: str = ""
 
 
+class Sample(NamedTuple):
+    """A scheduler at one moment. steps: a count that grows with each of its forward passes."""
+
+    steps: int
+    is_running: bool
+    is_paused: bool
+
+
 class Events:
     """Collects a rank's events. A subclass has a method for each kind of observation."""
 
@@ -42,6 +50,8 @@ class Events:
         self._events: list[trace.Event | recording.Record] = []
         self._attempts: Recent[int, int] = Recent()
         self._write_numbers = itertools.count(1)
+        self._sample: Sample | None = None
+        self._state: recording.State | None = None
         self.forget()
 
     def forget(self) -> None:
@@ -57,6 +67,18 @@ class Events:
         events = self._events
         self._events = []
         return events
+
+    def sampled(self, sample: Sample) -> None:
+        """The recorder's thread has looked at the scheduler, as it does once for each batch."""
+        state: recording.State = "idle"
+        if sample.is_paused:
+            state = "paused"
+        elif sample.is_running:
+            state = "long_step" if sample == self._sample else "computing"
+        if state != "idle" or self._state != "idle":
+            self._events.append(recording.Sampled(self.t, self.node, state))
+        self._sample = sample
+        self._state = state
 
     def alive(self) -> None:
         """End a batch."""
@@ -117,6 +139,10 @@ class Events:
         self._events.append(
             trace.Delivered(self.t, self.node, sender, message, incarnation, serial)
         )
+
+    def _size(self, transfer: Transfer, tokens: int, size_bytes: int, step_s: float = 0.0) -> None:
+        pair = transfer.incarnation.pair
+        self._events.append(recording.Sized(self.t, self.node, pair, tokens, size_bytes, step_s))
 
     def _release(self, transfer: Transfer) -> None:
         self._events.append(trace.Released(self.t, self.node, "kv", transfer.incarnation, (), 0))

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from kvpoll.engines.watch import VARIABLE
-from kvpoll.engines.watch.recorder.events import Events
+from kvpoll.engines.watch.recorder.events import Events, Sample
 from kvpoll.engines.watch.recorder.files import Files
 from kvpoll.engines.watch.recording import Header
 
@@ -45,11 +45,13 @@ class Recorder:
     An error never ends it: what is lost becomes a gap, and the next write is tried as usual.
 
     has_failed: there has been an error.
+    sample: looks at the scheduler. It runs in the recorder's thread, so a step costs nothing.
     after_flush: called in the recorder's thread after each attempt to write.
     """
 
     def __init__(self, header: Header, events: Events, log: logging.Logger) -> None:
         self.has_failed = False
+        self.sample: Callable[[], Sample] | None = None
         self.after_flush: Callable[[], None] | None = None
         self._events = events
         self._log = log
@@ -104,6 +106,11 @@ class Recorder:
                 self.after_flush()
 
     def _translate(self) -> None:
+        if self.sample:
+            try:
+                self.add(Events.sampled, self.sample())
+            except Exception as error:
+                self.fail(error)
         events = self._events
         has_dropped = self._has_dropped
         now_s = time.monotonic()

@@ -20,8 +20,9 @@ from typing import Any, ClassVar, Final
 
 import numpy as np
 
-from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang import hooks, releases
 from kvpoll.engines.watch.recorder import statuses, used_names
+from kvpoll.engines.watch.recorder.events import Sample
 from kvpoll.engines.watch.recorder.recorder import (
     EngineChanged,
     NotWatchable,
@@ -138,14 +139,21 @@ class Rank:
         hooks.PATCHES.replace(manager, hooks.STATUS_TABLE, table)
 
     def sender_created(self, _: object, queue: Any, req: Any, *args: Any, **kwargs: Any) -> None:
+        self._sample(queue)
         # SGLang 0.5 makes no sender for a prompt that is too long.
         if sender := getattr(req, "disagg_kv_sender", None):
             self._opened(sender, req, bootstrap="")
 
-    def receiver_created(self, entry: Any, *args: Any, **kwargs: Any) -> None:
+    def receiver_created(self, entry: Any, queue: Any, *args: Any, **kwargs: Any) -> None:
+        self._sample(queue)
         receiver = entry.kv_receiver
         hooks.PATCHES.replace(receiver, hooks.RECEIVER_KEY, id(entry.req))
         self._opened(receiver, entry.req, getattr(receiver, "bootstrap_addr", ""))
+
+    def _sample(self, queue: Any) -> None:
+        """The manager does not know its scheduler, so this waits for the first request."""
+        if self.recorder.sample is None:
+            self.recorder.sample = functools.partial(_sample_of, queue.scheduler)
 
     def _opened(self, transfer: Any, req: Any, bootstrap: str) -> None:
         room = req.bootstrap_room
@@ -207,8 +215,10 @@ class Rank:
         is_target = isinstance(kv_indices, np.ndarray) and not receiver.require_staging
         pages = kv_indices.copy() if is_target else None
         size_bytes = 0 if pages is None else pages.nbytes
+        count = len(kv_indices)
+        size = (count * self._manager.kv_args.page_size, count * self._manager.kv_item_lens_sum)
         self.recorder.add(
-            SglangEvents.published, key, pages, int(aux_index), peers, size_bytes=size_bytes
+            SglangEvents.published, key, pages, int(aux_index), peers, size, size_bytes=size_bytes
         )
 
     def releases(self, req: Any, *args: Any, **kwargs: Any) -> None:
@@ -218,7 +228,10 @@ class Rank:
     def took_chunk(self, chunk: Any, *args: Any, **kwargs: Any) -> None:
         if chunk is not None:
             targets = self._targets(chunk.room)
-            self.recorder.add(SglangEvents.dequeued, threading.get_ident(), chunk.room, targets)
+            thread = threading.get_ident()
+            self.recorder.add(
+                SglangEvents.dequeued, thread, chunk.room, targets, chunk.is_last_chunk
+            )
 
     def writes(self, *args: Any, **kwargs: Any) -> None:
         # The last argument lists what is written or awaited.
@@ -241,6 +254,13 @@ class Rank:
             # The error's text is left out, because it could quote a request.
             cause = f"{raised.exc_type.__name__} in {frames[-1].co_name}"
             self.recorder.add(SglangEvents.loop_ended, frames[0].co_name, cause)
+
+
+def _sample_of(scheduler: Any) -> Sample:
+    # With overlap, the GPU still runs the last batch. Only a pipeline has micro-batches.
+    batches = (scheduler.cur_batch_for_debug, scheduler.last_batch, *getattr(scheduler, "mbs", ()))
+    is_running = any(batch is not None for batch in batches)
+    return Sample(scheduler.forward_ct, is_running, releases.is_paused(scheduler))
 
 
 def _require_own_table(manager: Any) -> None:

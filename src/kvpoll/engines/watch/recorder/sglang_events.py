@@ -152,12 +152,24 @@ class SglangEvents(Events):
         if self._role == "sender" and not room.targets:
             self._cleared_early.remember(number, room.transfers[-1])
 
-    def published(self, key: int, pages: Any, row: int, peers: Sequence[tuple[str, int]]) -> None:
-        """Decode sends its pages to these prefill ranks. pages: a NumPy array, or None."""
+    def published(
+        self,
+        key: int,
+        pages: Any,
+        row: int,
+        peers: Sequence[tuple[str, int]],
+        size: tuple[int, int] | None = None,
+    ) -> None:
+        """Decode sends its pages to these prefill ranks.
+
+        pages: a NumPy array, or None. size: their tokens and bytes.
+        """
         transfer = self._by_key.pop(key, None)
         if transfer is None:
             return
         self._holding.remember(key, transfer)
+        if size:
+            self._size(transfer, *size)
         if pages is not None and len(pages) > self._plain_max:
             self._list(pages)
             pages = pages[:1]
@@ -176,12 +188,17 @@ class SglangEvents(Events):
         if transfer := self._holding.pop(key, None):
             self._release(transfer)
 
-    def dequeued(self, thread: int, number: int, targets: Sequence[Target]) -> None:
+    def dequeued(
+        self, thread: int, number: int, targets: Sequence[Target], is_last: bool = False
+    ) -> None:
         """A transfer thread has taken a chunk of this room, which goes to these ranks."""
         room = self._sending[thread] = self._rooms.get(number)
         # A second request in the room can have replaced them without a change of the poll.
         if room is not None and targets and targets != room.targets:
             self._receive_offers(room, targets)
+        if room is not None and is_last:
+            pair = room.transfers[-1].incarnation.pair
+            self._events.append(recording.LastChunk(self.t, self.node, pair))
 
     def posted(self, thread: int) -> None:
         """A thread starts to wait for a write."""

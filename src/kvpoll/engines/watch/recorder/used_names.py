@@ -38,6 +38,7 @@ SGLANG: Final = Internals(
             Use(f"{_PD}.fake.conn", "FakeKVReceiver FakeKVSender"),
             Use(f"{_PD}.prefill:PrefillBootstrapQueue", "create_sender"),
             Mention(f"{_PD}.prefill", "disagg_kv_sender"),
+            Use("srt.managers.scheduler_pp_mixin:SchedulerPPMixin", "mbs"),
             Use("srt.mem_cache.common", "release_kv_cache"),
         ],
         "mooncake": [
@@ -107,8 +108,8 @@ VLLM: Final = Internals(
             ),
             Mention(
                 _NIXL,
-                "do_remote_decode remote_block_ids remote_blocks_expiry_time remote_engine_id "
-                "remote_request_id",
+                "do_remote_decode do_remote_prefill remote_block_ids remote_blocks_expiry_time "
+                "remote_engine_id remote_request_id",
             ),
         ],
     },

@@ -14,6 +14,7 @@ from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.recorder import used_names, vllm_metrics
+from kvpoll.engines.watch.recorder.events import Sample
 from kvpoll.engines.watch.recorder.recorder import NotWatchable, Recorder, observing, setting_up
 from kvpoll.engines.watch.recorder.vllm_blocks import Blocks, Filled, Unloaded
 from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
@@ -105,15 +106,18 @@ def _observed_in(scheduler: Any) -> Any:
 class Load:
     """A request that names a lease, until its first step.
 
-    filled, targets: its blocks, and those that it reads into, once its read is planned.
+    is_asked: its parameters tell the connector to read.
+    filled, targets, tokens: its blocks, and what it reads into them, once its read is planned.
     is_loaded: its read has succeeded.
     misuse: what is wrong with its use of the lease, if anything is.
     """
 
     request: Any
     lease: Lease
+    is_asked: bool
     filled: list[Filled] | None = None
     targets: Any = ()
+    tokens: int = 0
     is_loaded: bool = False
     misuse: Unloaded | None = None
 
@@ -135,15 +139,19 @@ class Watcher:
     """Observes one scheduler. The notes get the arguments of the method that they observe."""
 
     def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
         self._observed = _observed_in(scheduler)
         self.blocks = Blocks(scheduler)
         self._lease_s = min(self._observed._kv_lease_duration, self._observed.decoder_kv_blocks_ttl)
         self._loads: Recent[str, Load] = Recent()
+        # The requests that were aborted during their read.
+        self._left: Recent[str, Load] = Recent()
         self._leased_s: Recent[str, float] = Recent()
         # By lease: the first request that waits to use it.
         self._first_loads: Recent[Lease, Load] = Recent()
         self._spent_leases: Recent[Lease, Spent] = Recent()
         self._reports = 0
+        self._reported_s = time.monotonic()
         # The reads that were planned since the workers' last report.
         self._just_planned: list[Load] = []
         # The requests that a failed read has ended since then.
@@ -171,6 +179,15 @@ class Watcher:
         self.recorder = Recorder(header, VllmEvents(header.node), logger)
         self._counts = vllm_metrics.Counts(self._config, header)
         self.recorder.after_flush = self._counts.write
+        self.recorder.sample = self._sample
+
+    def _sample(self) -> Sample:
+        scheduler = self._scheduler
+        is_running = bool(scheduler.running)
+        # Under PAUSED_NEW, the running requests are still finished.
+        state = scheduler.pause_state.name
+        is_paused = state == "PAUSED_ALL" or (state != "UNPAUSED" and not is_running)
+        return Sample(scheduler.current_step, is_running, is_paused)
 
     def suspended(self, *args: Any, **kwargs: Any) -> None:
         # Several copies of a checkpoint may be restored, and they must not share a file.
@@ -190,6 +207,7 @@ class Watcher:
             engine=f"vLLM {releases.version()}",
             connector="NixlConnector",
             pulls=True,
+            recomputes=bool(self._scheduler.recompute_kv_load_failures),
             server=vllm_metrics.server_name(config),
             position=f"dp{parallel.data_parallel_index}" if has_dp else "",
             unchecked=(*UNCHECKED, *self.blocks.unchecked),
@@ -198,7 +216,9 @@ class Watcher:
     def arrived(self, _: None, request: Any, *args: Any, **kwargs: Any) -> None:
         params = request.kv_transfer_params
         if not params or not params.get("remote_block_ids"):
-            if request.max_tokens > 1 and _lacks_parameters(request):
+            if not _lacks_parameters(request):
+                self.recorder.add(VllmEvents.queued, request.request_id)
+            elif request.max_tokens > 1:
                 digests = _digests(request.prompt_token_ids, is_shortened=True)
                 self.recorder.add(VllmEvents.unpaired, request.request_id, "decode", digests)
             return
@@ -209,7 +229,8 @@ class Watcher:
             self.recorder.add(VllmEvents.ended, request.request_id, recording.GIVEN_BACK)
             return
         lease = (engine, remote_id, str(params.get("remote_blocks_expiry_time")))
-        load = Load(request, lease)
+        is_asked = bool(params.get("do_remote_prefill") or params.get("do_remote_decode"))
+        load = Load(request, lease, is_asked)
         self._loads.remember(request.request_id, load)
         first = self._first_loads.get(lease)
         if first is None:
@@ -235,6 +256,7 @@ class Watcher:
         planned = self._observed._reqs_need_recv.get(request_id)
         if load.filled is None and num_external_tokens and planned:
             load.targets = planned[1]
+            load.tokens = num_external_tokens
             load.filled = self.blocks.filled(request_id, load.targets)
             if load.lease in self._spent_leases:
                 load.misuse = load.misuse or READ_TWICE
@@ -242,10 +264,31 @@ class Watcher:
             self.recorder.add(VllmEvents.reads, request_id)
             return
         self._forget(load)
-        if load.filled is None or not load.is_loaded or not request.num_computed_tokens:
-            self.recorder.add(VllmEvents.ended, request_id, recording.NEEDED_NO_KV)
-            return
-        self._conclude(request_id, load.misuse or self.blocks.unloaded(request, load.filled))
+        if load.filled is None:
+            self.recorder.add(VllmEvents.ended, request_id, self._why_unread(load))
+        elif load.is_loaded and request.num_computed_tokens:
+            self._conclude(request_id, load.misuse or self.blocks.unloaded(request, load.filled))
+        else:
+            self.recorder.add(VllmEvents.ended, request_id, recording.READ_FAILED)
+
+    def _why_unread(self, load: Load) -> str:
+        """Return why a request has got its blocks without a read."""
+        request = load.request
+        stats = request.prefill_stats
+        computed = stats.num_computed_tokens
+        supplied = stats.num_external_cached_tokens
+        # Even after a full hit, decode computes the last block.
+        if stats.num_cached_tokens and computed <= max(self._scheduler.block_size, supplied):
+            return recording.NEEDED_NO_KV
+        if supplied:
+            return recording.OTHER_CONNECTOR
+        if not load.is_asked:
+            return recording.LOAD_NOT_ASKED
+        if request.skip_reading_prefix_cache:
+            return recording.PROMPT_LOGPROBS
+        if computed < self._observed.kv_recompute_threshold:
+            return recording.BELOW_THRESHOLD
+        return recording.LOAD_SKIPPED
 
     def _forget(self, load: Load) -> None:
         del self._loads[load.request.request_id]
@@ -275,6 +318,7 @@ class Watcher:
             self._fail(request_id)
             self.recorder.add(VllmEvents.ended, request_id)
         self._just_planned.clear()
+        self._reported_s = time.monotonic()
 
     def _note_read_errors(self, stats: Any) -> None:
         for key, cause in READ_ERRORS.items():
@@ -283,13 +327,19 @@ class Watcher:
                 return
 
     def _end_reads(self, output: Any) -> None:
+        step_s = time.monotonic() - self._reported_s if self._scheduler.running else 0.0
         for request_id in output.finished_recving:
+            if left := self._left.pop(request_id, None):
+                is_complete = not _has_failed(request_id, left, output)
+                self.recorder.add(VllmEvents.read, request_id, is_complete)
             load = self._loads.get(request_id)
             if load is None or load.filled is None:
                 continue
             load.is_loaded = not _has_failed(request_id, load, output)
             if load.is_loaded:
                 self._spend_lease(load)
+                size_bytes = self.blocks.size_bytes(load.targets)
+                self.recorder.add(VllmEvents.sized, request_id, load.tokens, size_bytes, step_s)
                 self.recorder.add(VllmEvents.read, request_id, True)
             else:
                 self._fail(request_id)
@@ -336,7 +386,9 @@ class Watcher:
         # With the policy "fail", vLLM ends the request first, and then reports its read.
         if load and (load.filled is None or request.status.name != "FINISHED_ERROR"):
             self._forget(load)
-            self.recorder.add(VllmEvents.ended, request_id, recording.ABORTED)
+            if load.filled is not None and not load.is_loaded:
+                self._left.remember(request_id, load)
+            self.recorder.add(VllmEvents.left, request_id)
         elif load:
             self._forget(load)
             self._failed.append(request_id)
@@ -344,7 +396,11 @@ class Watcher:
         if keeps_blocks:
             self._leased_s.remember(request_id, time.monotonic())
             self.recorder.add(VllmEvents.leased, request_id, _digests(request.prompt_token_ids))
-        elif request.max_tokens == 1 and _lacks_parameters(request):
+        elif (request.kv_transfer_params or {}).get("do_remote_decode"):
+            is_aborted = request.status.name == "FINISHED_ABORTED"
+            cause = recording.ABORTED if is_aborted else recording.NEEDED_NO_KV
+            self.recorder.add(VllmEvents.not_leased, request_id, cause)
+        elif request.max_tokens == 1:
             digests = _digests(request.prompt_token_ids)
             self.recorder.add(VllmEvents.unpaired, request_id, "prefill", digests)
 

@@ -65,6 +65,12 @@ class Blocks:
         managers = self._manager.coordinator.single_type_managers
         self._caches: list[Cache] = []
         self.unchecked: list[str] = []
+        workers = scheduler.vllm_config.parallel_config.world_size
+        moved = (config.kv_cache_groups[number] for number in config.transfer_group_ids)
+        self._block_bytes = [
+            group.kv_cache_spec.page_size_bytes * len(group.layer_names) * workers
+            for group in moved
+        ]
         for number, group in enumerate(releases.groups(config, scheduler.vllm_config)):
             if unknown := kinds.unsupported([group]):
                 self.unchecked += [f"unloaded blocks in {name}" for name in unknown]
@@ -89,6 +95,11 @@ class Blocks:
             ]
             described.append(Filled(len(blocks), empty))
         return described
+
+    def size_bytes(self, loaded: Sequence[Sequence[int]]) -> int:
+        """Return the size of a read's targets, as if each worker had the first one's layers."""
+        groups = zip(loaded, self._block_bytes, strict=False)
+        return sum(len(blocks) * block_bytes for blocks, block_bytes in groups)
 
     def unloaded(self, request: Any, filled: list[Filled]) -> Unloaded | None:
         """Return the first block without KV that the request's first step reads."""

@@ -35,14 +35,32 @@ class VllmEvents(Events):
     """Follows the leases and the loads of one scheduler, by the ids of its requests."""
 
     def forget(self) -> None:
+        self._queued: Recent[str, Transfer] = Recent()
         self._leases: Recent[str, Transfer] = Recent()
         self._loads: Recent[str, Load] = Recent()
+        # The requests that have ended during their read.
+        self._left: Recent[str, Load] = Recent()
+
+    def queued(self, request_id: str) -> None:
+        """Prefill has got a request that asks for a lease."""
+        self._queued.remember(request_id, self._new_sender(request_id, "WaitingForInput"))
+
+    def _new_sender(self, request_id: str, poll: str) -> Transfer:
+        transfer = Transfer(self._next_incarnation(room_of(request_id)), "sender")
+        self._open(transfer, request_id, "", poll)
+        return transfer
+
+    def not_leased(self, request_id: str, cause: str) -> None:
+        """Such a request has ended without a lease."""
+        if transfer := self._queued.pop(request_id, None):
+            self._end(transfer, cause)
 
     def leased(self, request_id: str, digests: tuple[int, ...] = ()) -> None:
         """A finished request keeps its blocks for another engine. digests: as in ``Prompted``."""
-        transfer = Transfer(self._next_incarnation(room_of(request_id)), "sender")
+        transfer = self._queued.pop(request_id, None)
+        transfer = transfer or self._new_sender(request_id, "Transferring")
         self._leases.remember(request_id, transfer)
-        self._open(transfer, request_id, "", "Transferring")
+        self._step(transfer, "ForwardFinished", "Transferring")
         self._offer(transfer, (), [recording.ANYONE], serial=0)
         if digests:
             pair = transfer.incarnation.pair
@@ -84,13 +102,20 @@ class VllmEvents(Events):
             self._step(load.transfer, "PagesAllocated", "Transferring")
             load.read = self._post(load.transfer, load.source, self.node)
 
+    def sized(self, request_id: str, tokens: int, size_bytes: int, step_s: float) -> None:
+        """A request has read this much. step_s: as in ``Sized``."""
+        if load := self._loads.get(request_id):
+            self._size(load.transfer, tokens, size_bytes, step_s)
+
     def read(self, request_id: str, is_complete: bool, cause: str = recording.READ_FAILED) -> None:
         """All workers have ended the read of a request. cause: that of a failure."""
-        load = self._loads.get(request_id)
+        load = self._loads.get(request_id) or self._left.pop(request_id, None)
         if load is None or load.read is None:
             return
         self._settle(load.read, load.source, is_complete)
         load.read = None
+        if load.transfer.poll == ABSENT:
+            return
         if is_complete:
             self._step(load.transfer, "WriteCompleted", "Success")
         else:
@@ -115,7 +140,17 @@ class VllmEvents(Events):
             return
         if load.read is not None:
             self._settle(load.read, load.source, is_complete=False)
-        if cause and load.transfer.poll not in TERMINAL_POLLS:
-            poll = ABSENT if cause == recording.NEEDED_NO_KV else "Failed"
-            self._step(load.transfer, "RequestEnded", poll, cause)
-        self._step(load.transfer, "Cleared", ABSENT)
+        self._end(load.transfer, cause)
+
+    def left(self, request_id: str) -> None:
+        """A request is aborted. Its read goes on, and keeps its blocks until ``read``."""
+        if load := self._loads.pop(request_id, None):
+            self._end(load.transfer, recording.ABORTED)
+            if load.read is not None:
+                self._left.remember(request_id, load)
+
+    def _end(self, transfer: Transfer, cause: str | None) -> None:
+        if cause and transfer.poll not in TERMINAL_POLLS:
+            is_served = cause in (recording.NEEDED_NO_KV, *recording.RECOMPUTED)
+            self._step(transfer, "RequestEnded", ABSENT if is_served else "Failed", cause)
+        self._step(transfer, "Cleared", ABSENT)
