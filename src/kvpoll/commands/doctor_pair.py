@@ -72,6 +72,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 "failed": failed,
                 "steps": [step._asdict() for step in steps],
                 "gaps": {len(probe.answer.prompt): round(probe.gap, 4) for probe in check.probes},
+                "timing": check.timing._asdict(),
             }
         )
     elif failed or conclusion:

@@ -21,7 +21,7 @@ class ToyVllm:
 
     * error: returns what to add to each logprob, given the kv_transfer_params of a request.
     * load: what decode does with a lease: "loads", "recomputes" or "hangs". If it "stalls",
-      it answers no other request either.
+      it answers no other request either. If it is "paused", neither does prefill.
     """
 
     def __init__(self, connector="nixl", load="loads", error=lambda params: 0.0, running=0):
@@ -35,15 +35,31 @@ class ToyVllm:
 
     def respond(self, path, body, headers):
         if path == "/metrics":
-            return 200, f'vllm:num_requests_running{{engine="0"}} {self.running}\n'.encode()
+            return 200, self.metrics().encode()
+        if path == "/is_paused":
+            return 200, json.dumps({"is_paused": self.load == "paused"}).encode()
         if path == "/v1/models":
             return 200, b'{"data": [{"id": "toy", "owned_by": "vllm", "max_model_len": 4096}]}'
         if path != "/v1/completions":
             return 404, b"{}"
         return 200, json.dumps(self.complete(body)).encode()
 
+    def metrics(self):
+        count = 100 + len(self.leases)
+        means = {
+            "nixl_xfer_time_seconds": 0.25,
+            "nixl_bytes_transferred": 3e6,
+            "request_queue_time_seconds": 0.5,
+        }
+        return f'vllm:num_requests_running{{engine="0"}} {self.running}\n' + "".join(
+            f"vllm:{name}_count {count}\nvllm:{name}_sum {1000 + count * mean}\n"
+            for name, mean in means.items()
+        )
+
     def complete(self, body):
         prompt, params = body["prompt"], body.get("kv_transfer_params") or {}
+        if self.load == "paused":
+            self.closed.wait()
         if "prompt_logprobs" in body:
             rows = [
                 {str(token): {"logprob": logprob(prompt[:at])}} for at, token in enumerate(prompt)
@@ -136,7 +152,8 @@ def test_a_threshold_that_would_pass_any_kv_gives_no_verdict(doctor, connector):
     [
         ("hangs", 0, 1, "waits for the KV"),
         ("hangs", 3, 4, "load can explain"),
-        ("stalls", 0, 4, "load can explain"),
+        ("stalls", 0, 4, "so it is stuck, or in one very long step"),
+        ("paused", 0, 1, "It is paused"),
     ],
 )
 def test_a_hang_fails_only_if_decode_is_idle(doctor, monkeypatch, load, running, status, words):
@@ -144,6 +161,18 @@ def test_a_hang_fails_only_if_decode_is_idle(doctor, monkeypatch, load, running,
     found, text = doctor(ToyVllm(load=load, running=running), "--limit-s", "5")
     assert found == status
     assert words in text
+    assert ("load can explain" in text) == bool(running)
+
+
+def test_a_short_limit_does_not_blame_load_on_an_idle_pair(doctor):
+    status, text = doctor(ToyVllm(load="hangs"), "--limit-s", "3")
+    assert status == 4
+    assert "The pair is idle" in text
+
+
+def test_the_time_of_a_transfer_is_given_apart_from_the_queues(doctor):
+    _, text = doctor(ToyVllm())
+    assert "a transfer of 3.00 MB took 250.0 ms, and the queues 750 ms" in text
 
 
 @pytest.mark.parametrize(

@@ -7,5 +7,6 @@ test, because in bf16 the batch alone can change them.
 * ``check``: the steps and their verdicts, the same for both engines.
 * ``prompts``: what is sent.
 * ``engine``: what the steps need of an engine. ``vllm`` and ``sglang`` provide it.
+* ``timing``: how long the transfers took, by the servers' metrics.
 * ``client``: HTTP with one deadline.
 """

@@ -10,6 +10,7 @@ from kvpoll.harness.pair_check.client import Deadline, Failed, Late, Server, Unp
 from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, Engine
 from kvpoll.harness.pair_check.prompts import Prompts, lengths_for
 from kvpoll.harness.pair_check.sglang import MODE, Sglang
+from kvpoll.harness.pair_check.timing import Timing
 from kvpoll.harness.pair_check.vllm import Vllm
 from kvpoll.spec.source import BadInput
 
@@ -19,6 +20,9 @@ GAP_MAX: Final = 0.15
 ASKING_SHARE: Final = 0.8
 DIAGNOSIS_SHARE: Final = 0.1
 """The shares of the time limit for the requests, and for asking why one has got no answer."""
+
+DIAGNOSIS_MIN_S: Final = 3.0
+"""SGLang's load is read twice, 2 s apart."""
 
 HANG_S: Final = 15.0
 """A shorter wait is no evidence of a hang."""
@@ -50,6 +54,7 @@ class PairCheck:
     """Checks one pair, and optionally a router in front of it, within ``limit_s`` seconds.
 
     probes: the requests of the first round, once they have been scored.
+    timing: that of their transfers, once they have all been answered.
 
     Raises BadInput for an invalid URL or key.
     """
@@ -73,6 +78,7 @@ class PairCheck:
         if router_url is not None:
             self._router = Server("the router", router_url, api_key, self._deadline)
         self.probes: list[Probe] = []
+        self.timing = Timing()
 
     def steps(self, announce: Callable[[str], None] = lambda step: None) -> Iterator[Step]:
         """Yield each step's result, until one fails or leaves nothing to go on with.
@@ -101,18 +107,35 @@ class PairCheck:
                 return
             except (Failed, Unproven) as error:
                 step = _step_of(name, error)
+            if name == "transfer" and step.result == "ok":
+                step = step._replace(note=f"{step.note}. {self._measure(engine)}")
             yield step
             if step.result == "failed" or not self.probes:
                 return
 
+    def _measure(self, engine: Engine) -> Timing:
+        """The time is no part of the verdict, so metrics that do not come fail nothing."""
+        with suppress(Unproven, Failed):
+            self.timing = engine.timing()
+        return self.timing
+
     def _diagnose(self, engine: Engine, late: Late) -> Failed | Unproven:
         """Tell a transfer that hangs from a server that is busy."""
-        self._deadline.extend(DIAGNOSIS_SHARE * self._limit_s)
-        if late.waited_s >= HANG_S and late.server is not self._router:
-            with suppress(Unproven, Failed):
-                if cause := engine.explain_hang(late):
-                    return Failed(f"{late}. {cause}")
-        return Unproven(f"{late}, which load can explain; try again, or raise --limit-s")
+        self._deadline.extend(max(DIAGNOSIS_SHARE * self._limit_s, DIAGNOSIS_MIN_S))
+        again = "try again, or raise --limit-s"
+        if late.server is self._router:
+            return Unproven(f"{late}, although this pair serves; check its workers, and {again}")
+        try:
+            hang = engine.explain_hang(late)
+        except (Unproven, Failed) as error:
+            return Unproven(f"{late}, and its load is unknown: {error}; {again}")
+        if hang is None:
+            return Unproven(f"{late}. The servers have work, so load can explain that; {again}")
+        if hang.kind == "unclear":
+            return Unproven(f"{late}. {hang.text}; {again}")
+        if hang.kind == "idle" and late.waited_s < HANG_S:
+            return Unproven(f"{late}. The pair is idle, but that is too short to tell; {again}")
+        return Failed(f"{late}. {hang.text}")
 
 
 def _step_of(name: str, error: Failed | Unproven) -> Step:

@@ -106,6 +106,10 @@ class Server:
             return {}
         return found if response.status_code == HTTPStatus.OK and isinstance(found, dict) else {}
 
+    def is_unavailable(self, route: str) -> bool:
+        """Return whether a GET is answered with HTTP 503."""
+        return self._call("GET", route, None).status_code == HTTPStatus.SERVICE_UNAVAILABLE
+
     def metrics(self) -> list[Sample]:
         """Return the server's Prometheus samples, or none if it serves none."""
         text = self._call("GET", "/metrics", None).text

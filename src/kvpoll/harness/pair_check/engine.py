@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 from kvpoll.harness.pair_check.client import Late, Server
 from kvpoll.harness.pair_check.prompts import Prompts, Tokens
+from kvpoll.harness.pair_check.timing import Timing
 
 ANSWER_TOKENS: Final = 8
 
@@ -35,6 +36,26 @@ class Answer(NamedTuple):
         return sum(abs(own - other) for own, other in pairs) / len(scores)
 
 
+class Hang(NamedTuple):
+    """Why a request has got no answer.
+
+    kind: "paused" if a server takes no requests, "idle" if both run but compute nothing, and
+        "unclear" if a server does not even show that.
+    """
+
+    kind: Literal["paused", "idle", "unclear"]
+    text: str
+
+
+def stuck(server: Server) -> Hang:
+    """Return the hang of a server that reports neither work nor that it is idle."""
+    return Hang(
+        "unclear",
+        f"No request runs on {server.role} by its last report, so it is stuck, or in one very long "
+        "step, as for a long prompt or while it compiles kernels",
+    )
+
+
 class Engine(Protocol):
     """A pair of servers of one engine. Any method can raise Failed or Unproven.
 
@@ -60,17 +81,17 @@ class Engine(Protocol):
     def score(self, prompt: Tokens, answer: Tokens) -> list[float]:
         """Return prefill's logprob for each token of an answer."""
 
+    def timing(self) -> Timing:
+        """Return how long the transfers have taken since the check began."""
+
     def explain_recomputation(self) -> str:
         """Return the likely cause of a prompt that decode has computed itself."""
 
     def explain_gap(self, answer: Answer, gap: float, gap_max: float) -> str:
         """Return the likely cause of a gap. Raises Unproven if rounding explains it."""
 
-    def explain_hang(self, late: Late) -> str | None:
-        """Return the likely cause of a request without an answer, or None if load may be.
-
-        Raises Late if the server answers nothing else either.
-        """
+    def explain_hang(self, late: Late) -> Hang | None:
+        """Explain a request without an answer. Return None if a server is seen to compute."""
 
     def route(self, router: Server, prompts: Prompts) -> str:
         """Send requests through a router, and say what they have shown."""

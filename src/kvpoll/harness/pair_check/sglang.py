@@ -10,11 +10,13 @@ import itertools
 import secrets
 import time
 from collections.abc import Sequence
-from typing import Any, Final
+from statistics import fmean
+from typing import Any, Final, Literal
 
-from kvpoll.harness.pair_check.client import Failed, Late, Server, at_once, with_advice
-from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, read_logprobs
+from kvpoll.harness.pair_check.client import Failed, Late, Server, Unproven, at_once, with_advice
+from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, Hang, read_logprobs, stuck
 from kvpoll.harness.pair_check.prompts import Prompts, Tokens
+from kvpoll.harness.pair_check.timing import MIB, Growth, Timing
 from kvpoll.spec.source import BadInput
 
 GENERATE: Final = "/generate"
@@ -62,6 +64,7 @@ class Sglang:
         self.block_tokens = int(of_decode.get("page_size") or 1)
         self.context_tokens = min(int(info.get("max_req_input_len") or 2048) for info in infos)
         self.evidence = "SGLang's decode cannot compute a prompt"
+        self._metrics_before = prefill.metrics()
         self._bootstrap_host = f"[{prefill.host}]" if ":" in prefill.host else prefill.host
         self._bootstrap_port = int(of_prefill["disaggregation_bootstrap_port"])
         # Consecutive rooms go to different DP ranks of prefill.
@@ -119,6 +122,32 @@ class Sglang:
         ]
         return f" The servers differ in {self.decode.quote(', '.join(found))}." if found else ""
 
+    def timing(self) -> Timing:
+        growth = Growth(self._metrics_before, self.prefill.metrics())
+        transfer_s = growth.mean("sglang:kv_transfer_latency_ms", 1e-3)
+        if transfer_s is None:
+            return self._last_timing()
+        queues = (
+            growth.mean("sglang:kv_transfer_bootstrap_ms", 1e-3),
+            growth.mean("sglang:queue_time_seconds"),
+        )
+        queue_s = None if queues == (None, None) else sum(filter(None, queues))
+        return Timing(transfer_s, queue_s, growth.mean("sglang:kv_transfer_total_mb", MIB))
+
+    def _last_timing(self) -> Timing:
+        """Without --enable-metrics, each DP rank reports only its last transfer."""
+        with self.prefill.reading(LOADS):
+            reports = [load.get("disaggregation") or {} for load in _loads(self.prefill)]
+            last = [
+                (it["kv_transfer_latency_ms"] / 1e3, it["kv_transfer_speed_gb_s"] * 1024 * MIB)
+                for it in reports
+                if it.get("kv_transfer_latency_ms")
+            ]
+            if not last:
+                return Timing()
+            size_bytes = fmean(seconds * rate for seconds, rate in last)
+            return Timing(fmean(seconds for seconds, _ in last), None, size_bytes)
+
     def explain_recomputation(self) -> str:
         raise AssertionError("decode is given no decoy")
 
@@ -130,15 +159,28 @@ class Sglang:
             "or the files at that path differ."
         )
 
-    def explain_hang(self, late: Late) -> str | None:
+    def explain_hang(self, late: Late) -> Hang | None:
         servers = (self.prefill, self.decode)
         before = [_loads(server) for server in servers]
         time.sleep(IDLE_S)
+        states = {}
         for server, earlier in zip(servers, before, strict=True):
             with server.reading(LOADS):
-                if not earlier or not all(map(_is_idle, earlier, _loads(server))):
-                    return None
-        return f"Neither server computes anything. {self._explain_failed_transfer()}"
+                states[server] = set(map(_state, earlier, _loads(server)))
+            if "busy" not in states[server] and server.is_unavailable("/ready"):
+                return Hang(
+                    "paused",
+                    f"By its /ready, {server.role} takes no requests. If it is "
+                    "paused, resume it with /continue_generation; otherwise see its log.",
+                )
+        if any("busy" in each for each in states.values()):
+            return None
+        for server, each in states.items():
+            if not each:
+                raise Unproven(f"{server.role} does not serve {LOADS}")
+            if "silent" in each:
+                return stuck(server)
+        return Hang("idle", f"Neither server computes anything. {self._explain_failed_transfer()}")
 
     def route(self, router: Server, prompts: Prompts) -> str:
         self._check_listed_port(router)
@@ -166,15 +208,17 @@ def _loads(server: Server) -> list[dict[str, Any]]:
     return list(server.optional(LOADS).get("loads", ()))
 
 
-def _is_idle(earlier: dict[str, Any], later: dict[str, Any]) -> bool:
-    """Whether a DP rank has had nothing to compute between two reports of its load.
+def _state(earlier: dict[str, Any], later: dict[str, Any]) -> Literal["busy", "idle", "silent"]:
+    """Return what a DP rank has done between two reports of its load.
 
-    A report does not change during a forward pass, and prefill counts no request as running.
+    A report does not change during a forward pass, and prefill counts no request as running. A
+    queue is no sign of work, because stuck transfers fill it too.
     """
-    is_fresh = later["timestamp"] > earlier["timestamp"]
     has_computed = later.get(COMPUTED) != earlier.get(COMPUTED)
-    has_work = later["num_running_reqs"] or later["queues"]["waiting"]
-    return is_fresh and not has_computed and not has_work
+    may_compute = COMPUTED not in later and later["queues"]["waiting"]
+    if later["num_running_reqs"] or has_computed or may_compute:
+        return "busy"
+    return "idle" if later["timestamp"] > earlier["timestamp"] else "silent"
 
 
 def _check_modes(servers: Sequence[Server], infos: Sequence[dict[str, Any]]) -> None:

@@ -18,13 +18,16 @@ from prometheus_client.samples import Sample
 
 from kvpoll.engines.vllm.params import LOADED, REPORT_LOAD
 from kvpoll.harness.pair_check.client import Failed, Late, Server, Unproven, with_advice
-from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, read_logprobs
+from kvpoll.harness.pair_check.engine import ANSWER_TOKENS, Answer, Hang, read_logprobs, stuck
 from kvpoll.harness.pair_check.prompts import BLOCK_MIN, FALLBACK_TOKENS, Prompts, Tokens
+from kvpoll.harness.pair_check.timing import Growth, Timing
 
 COMPLETIONS: Final = "/v1/completions"
 CONNECTOR_QUERIES: Final = "vllm:external_prefix_cache_queries_total"
 PROMPT_TOKENS: Final = "vllm:prompt_tokens_by_source_total"
 TRANSFERRED: Final = "external_kv_transfer"
+
+QUEUE_TIME: Final = "vllm:request_queue_time_seconds"
 
 ROUNDING_FACTOR: Final = 3.0
 """A gap of up to this many times prefill's gap from itself may be rounding."""
@@ -45,6 +48,7 @@ class Vllm:
         self.decode = decode
         self._models = dict(zip((prefill, decode), models, strict=True))
         self._metrics_before = decode.metrics()
+        self._prefills_metrics_before = prefill.metrics()
         release = decode.optional("/version").get("version", "")
         self.description = decode.quote(f"vLLM {release}, model {models[1]['id']}")
         sizes = _by_label(self._metrics_before, "vllm:cache_config_info", "block_size")
@@ -142,6 +146,23 @@ class Vllm:
         }
         return server.post(COMPLETIONS, body | more)
 
+    def timing(self) -> Timing:
+        time.sleep(METRICS_DELAY_S)
+        prefill = Growth(self._prefills_metrics_before, self.prefill.metrics())
+        decode = Growth(self._metrics_before, self.decode.metrics())
+        transfer_s = decode.mean("vllm:nixl_xfer_time_seconds")
+        size_bytes = decode.of("vllm:nixl_bytes_transferred_sum")
+        if transfer_s is None:
+            transfer_s = decode.mean("kvpoll_transfer_latency_ms", 1e-3)
+            size_bytes = prefill.of("kvpoll_bytes_written_total")
+        requests = decode.of(f"{QUEUE_TIME}_count")
+        if transfer_s is None or requests <= 0:
+            return Timing(transfer_s)
+        # Decode counts the wait for the KV as time in its queue.
+        queue_s = max(0.0, (decode.mean(QUEUE_TIME) or 0.0) - transfer_s)
+        queue_s += prefill.mean(QUEUE_TIME) or 0.0
+        return Timing(transfer_s, queue_s, size_bytes / requests or None)
+
     def explain_recomputation(self) -> str:
         problem = "no KV moved, and decode computed the prompt itself"
         metrics = self.decode.metrics()
@@ -187,15 +208,27 @@ class Vllm:
         answer, _ = self._generate(server, prompt, secrets.token_hex(16))
         return answer.gap(self.score(prompt, answer.tokens))
 
-    def explain_hang(self, late: Late) -> str | None:
-        if late.server is not self.decode:
-            return None
-        running = _by_label(self.decode.metrics(), "vllm:num_requests_running", "engine")
+    def explain_hang(self, late: Late) -> Hang | None:
+        server = late.server
+        if server.optional("/is_paused").get("is_paused"):
+            return Hang("paused", "It is paused or asleep; resume it with /resume or /wake_up.")
+        running = _by_label(server.metrics(), "vllm:num_requests_running", "engine")
+        if not running:
+            raise Unproven(f"{server.role} serves no metrics")
         if any(running.values()):
             return None
         # The gauge does not change during a long step, such as one that compiles kernels.
-        self._complete(self.decode, list(FALLBACK_TOKENS[:BLOCK_MIN]), 1, secrets.token_hex(16))
-        return f"It answers other requests, so it waits for the KV. {self._explain_failed_load()}"
+        try:
+            self._complete(server, list(FALLBACK_TOKENS[:BLOCK_MIN]), 1, secrets.token_hex(16))
+        except Late:
+            return stuck(server)
+        if server is self.prefill:
+            return Hang(
+                "unclear",
+                "It is idle, and answers a short request; unread KV leases may fill its cache",
+            )
+        advice = self._explain_failed_load()
+        return Hang("idle", f"It answers other requests, so it waits for the KV. {advice}")
 
     def route(self, router: Server, prompts: Prompts) -> str:
         """Compare decode's counters around a request, since a router would replace a decoy."""
