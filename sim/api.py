@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
 
+from kvpoll.sim.campaigns.campaign import require_seed_count
 from kvpoll.sim.campaigns.hunt import BACKENDS, SHRINKING_S, default_seeds, until_first
 from kvpoll.sim.campaigns.plan import MAIN, SWARM, Plan, Prepared, prepare, shown
 from kvpoll.sim.campaigns.seed_store import CRASHED
@@ -154,6 +155,7 @@ def hunt(
     for name, count in {"seeds": seeds, "jobs": jobs}.items():
         if count is not None and count < 1:
             raise BadInput(f"{name} must be 1 or more, got {count!r}")
+    require_seed_count(seeds or 0, "seeds")
     prepared = _prepared(scenario, {**options, "faults": SWARM}, hunts=True)
     prepared.require_requests([0])
     wanted = range(seed, seed + (seeds or default_seeds(prepared)))

@@ -33,11 +33,12 @@ FORMAT_1_BEGINNINGS: Final = ('{"t":', b'{"t":')
 WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
 WITH_CALLS: Final = 5
-VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS, WITH_CALLS)
+WITH_END: Final = 6
+VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS, WITH_CALLS, WITH_END)
 """``kvpoll_trace`` has one of these values.
 
 The third format adds ``Assigned``, the fourth ``FaultBegan.peer``, ``Overwritten`` and ``Misread``,
-and the fifth ``Called``. A trace has the lowest number that can hold it.
+the fifth ``Called``. The sixth promises ``Ended``. A trace has the lowest number that can hold it.
 """
 
 NODE_FIELDS: Final = ("node", "to", "sender", "peer", "server", "target", "row_source")
@@ -542,6 +543,10 @@ class Surveyed(Event, frozen=True):
     tables: tuple[tuple[str, int], ...]
     gauges: tuple[tuple[str, float], ...]
     overdue: int
+
+
+class Ended(Event, frozen=True):
+    """A simulated run has reached its end. Without this last event, its trace has no verdict."""
 
 
 class Violated(Event, frozen=True, gc=True, dict=True):

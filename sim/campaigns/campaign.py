@@ -11,6 +11,7 @@ from collections.abc import Generator, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from queue import SimpleQueue
+from typing import Final
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.seed_store import CRASHED, Record
@@ -23,6 +24,18 @@ from kvpoll.spec.trace import Stream, Violated
 
 Finished = SimpleQueue[Future[Record] | None]
 """Receives each seed when it has ended, and None after Ctrl-C."""
+
+SEEDS_MAX: Final = 1_000_000
+"""A campaign keeps the record of each seed in memory."""
+
+
+def require_seed_count(count: int, option: str) -> None:
+    """Raise BadInput, which names ``option``, if one campaign cannot have so many seeds."""
+    if count > SEEDS_MAX:
+        raise BadInput(
+            f"{option} is {count:,}, but at most {SEEDS_MAX:,} run at once; "
+            "run several campaigns that begin at different seeds"
+        )
 
 
 def played(prepared: Prepared, seeds: Sequence[int], jobs: int) -> Generator[Record]:

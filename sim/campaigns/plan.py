@@ -30,6 +30,8 @@ from kvpoll.sim.inputs.scenario import (
     parse_scenario,
     with_defect_files,
 )
+from kvpoll.sim.inputs.user_code import imported_files, loaded_files
+from kvpoll.sim.inputs.user_files import file_named_by
 from kvpoll.sim.inputs.workload import Arrival, Played, WorkloadFile
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
 from kvpoll.sim.simulator.run import Run
@@ -260,26 +262,26 @@ class Prepared:
             "profile": self.name if self.plan.adapter else self.profile.name,
             "hostile_s": self.scenario.timing.hostile_s,
             "faults": "hunt" if self.plan.hunts else self.plan.fault_mode,
-            "workload": None if self.arrivals is None else _digest(repr(self.arrivals).encode()),
+            "workload": self.played and _digest(repr(self.played.arrivals).encode()),
         }
-        users_code = {"checks": self._digests_of_invariants(), "hooks": self._digests_of_hooks()}
-        return identity | {key: digests for key, digests in users_code.items() if digests}
+        users_code = {
+            "checks": sorted(name for name, own in self.protocol.invariants.items() if own.origin),
+            "hooks": list(self.protocol.hooks),
+        }
+        return identity | {
+            key: [f"{name} {self._digest_of_users_code}" for name in names]
+            for key, names in users_code.items()
+            if names
+        }
 
-    def _digests_of_invariants(self) -> list[str]:
-        """Return the id of each of the user's invariants, with the digest of its file."""
-        if not self.plan.checks:
-            return []
-        return sorted(
-            f"{invariant.id} {_digest(Path(invariant.origin).read_bytes())}"
-            for invariant in self.protocol.invariants.values()
-            if invariant.origin
-        )
-
-    def _digests_of_hooks(self) -> list[str]:
-        return [
-            f"{name} {_digest(Path(loading.file_of(hooks)).read_bytes())}"
-            for name, hooks in self.protocol.hooks.items()
-        ]
+    @functools.cached_property
+    def _digest_of_users_code(self) -> str:
+        """A hash of the files of the user's invariants and hooks, and of all that they import."""
+        files = [file_named_by(each) for each in (*self.plan.checks, *self.plan.hooks)]
+        files += [own.origin for own in self.protocol.invariants.values() if own.origin]
+        files += map(loading.file_of, self.protocol.hooks.values())
+        paths = imported_files(files) | loaded_files()
+        return _digest("".join(sorted(_digest(path.read_bytes()) for path in paths)).encode())
 
     def decision_warnings(self) -> list[str]:
         """Warn of each defect of which the run has only a part.
@@ -338,8 +340,8 @@ def simulator_digest(root: Path = ROOT) -> str:
     paths: list[Path] = []
     for package in ("spec", "statemachine", "sim"):
         paths += (root / package).rglob("*.py")
+    paths += (root / "spec").glob("*.toml")
     paths.sort()
-    paths.append(root / "spec" / "faults.toml")
     return _digest(b"".join(path.read_bytes() for path in paths))
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Iterable, Iterator
 from io import TextIOWrapper
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
@@ -12,7 +14,7 @@ from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import ENCODING, decoded, reading
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import read_header
+from kvpoll.spec.trace import WITH_END, read_header
 
 
 class Replayed(NamedTuple):
@@ -43,12 +45,23 @@ def replay(run: Run, path: Path) -> Replayed:
         run.trace = repeated
         outcome = run()
         repeated.seek(0)
+        version = _header(path)["kvpoll_trace"]
+        lines = repeated if version >= WITH_END else _without_end_mark(repeated, version)
         compared = 0
-        for old, new in zip_longest(file_limits.TRACE_LINE.lines(recorded, path), repeated):
+        for old, new in zip_longest(file_limits.TRACE_LINE.lines(recorded, path), lines):
             compared += 1
             if old != new:
                 return Replayed(outcome, compared, difference=(old, new))
     return Replayed(outcome, compared, difference=None)
+
+
+def _without_end_mark(lines: Iterable[str], version: int) -> Iterator[str]:
+    """Yield the lines of a finished run as a trace of this earlier format has them."""
+    for number, (line, _) in enumerate(pairwise(lines)):
+        if number == 0:
+            yield json.dumps(json.loads(line) | {"kvpoll_trace": version}, sort_keys=True) + "\n"
+        else:
+            yield line
 
 
 def _header(path: Path) -> dict[str, Any]:

@@ -161,8 +161,8 @@ class Translation:
                 return float(parameters["delay_s"])
             case "server_slow":
                 return min(float(parameters["slow_s"]), self.patience.http_s)
-            case "strike_writes" if not parameters["late_s"]:
-                return float(parameters["settle_s"])
+            case "strike_writes" if self.fault.fails_writes:
+                return float(parameters["late_s"] + parameters["settle_s"])
             case "jump_clock" if follows_wall_clock(self.profile):
                 return max(0.0, float(parameters["offset_s"]))
         return 0.0
@@ -364,7 +364,7 @@ class Translation:
 
     def _strike_writes(self) -> Iterator[Aim]:
         parameters = self.parameters
-        if parameters["late_s"]:
+        if not self.fault.fails_writes:
             kind = "write_late"
         elif not parameters.get("confirmed", True):
             kind = "write_unsettled"

@@ -70,16 +70,27 @@ class Chains:
         self.uncalled = {
             f"{each.__name__}.{name}" for each in self.own for name in overridden(each)
         }
-        decided = [
-            each
+        self._decided = {
+            name: HOOKS_OF[answer]
             for name in profile.engine_changes
-            for each in HOOKS_OF.get(f"{name}={profile[name]}", ())
-        ]
+            if (answer := f"{name}={profile[name]}") in HOOKS_OF
+        }
+        decided = [each for classes in self._decided.values() for each in classes]
+        self._unreached = {each: set(overridden(each)) for each in decided}
         self.classes = [*decided, *self.own]
         self._world = world
         self._common = {"topology": world.topology, "model": model, "shared": {}}
         self._latest: Callable[..., Any] | None = None
         self._calls_at: tuple[float, int] = (0.0, 0)
+
+    @property
+    def unreached(self) -> list[str]:
+        """The decisions that have not acted: each of their classes has a step that never ran."""
+        return [
+            name
+            for name, classes in self._decided.items()
+            if all(self._unreached[each] for each in classes)
+        ]
 
     def has(self, part: type[Hooks]) -> bool:
         """Are there hooks of this kind?"""
@@ -105,13 +116,18 @@ class Chains:
             hooks._next = SimpleNamespace(**steps)
             each.__init__(hooks)
             for name in overridden(each):
-                call = (
-                    functools.partial(self._call, getattr(each, name), name, node)
-                    if each in self.own
-                    else None
-                )
-                steps[name] = functools.partial(call or getattr(each, name), hooks)
+                method = getattr(each, name)
+                if each in self.own:
+                    steps[name] = functools.partial(self._call, method, name, node, hooks)
+                else:
+                    steps[name] = functools.partial(self._call_decided, method, name, hooks)
         return SimpleNamespace(**steps)
+
+    def _call_decided(
+        self, method: Callable[..., Any], name: str, hooks: Hooks, *arguments: Any
+    ) -> Any:
+        self._unreached[type(hooks)].discard(name)
+        return method(hooks, *arguments)
 
     def _call(
         self, method: Callable[..., Any], name: str, node: str, hooks: Hooks, *arguments: Any

@@ -148,6 +148,7 @@ class Kind:
     * traits: its properties among those that the table's ``[trait]`` explains.
     * targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
     * needs: the key in ``NEEDS`` of what a scenario must have for it, if anything.
+    * strengths: the keys of which one must be above 0, or as a ``factor`` above 1, for any effect.
     * strike: the sender's fact that shows which requests it has hit, if there is one.
     * uses: for ``target``, ``at_s``, ``for_s`` and each parameter, one of ``USES`` by tool.
     """
@@ -163,6 +164,7 @@ class Kind:
     traits: Sequence[str] = ()
     targets: str = ""
     needs: str = ""
+    strengths: Sequence[str] = ()
     strike: str = ""
     uses: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
     hunt: Mapping[str, Any] = field(default_factory=dict)
@@ -180,7 +182,13 @@ class Kind:
         role = NodeName.parse(target).role or target  # "*" has no role.
         if role in allowed.roles:
             return None
-        return f"fault {self.name!r} needs {allowed.description} as its target, got {target!r}"
+        problem = f"fault {self.name!r} needs {allowed.description} as its target, got {target!r}"
+        # The fuzzer has one name for the fault of an engine and that of a bootstrap server.
+        for twin in table().values():
+            is_twin = twin.fuzz.get("alias") == self.name and "on_server" in twin.traits
+            if is_twin and role == "bootstrap":
+                return f"{problem}; for a bootstrap server, use {twin.name!r}"
+        return problem
 
     @property
     def forms(self) -> dict[str, type]:
@@ -220,10 +228,27 @@ class Fault:
         return self.kind.effect == "process_down" and self.trigger is None and self.at_s == 0
 
     @property
+    def fails_writes(self) -> bool:
+        """Whether it fails the writes that it hits, and does not only delay them."""
+        return "fails_reads" in self.kind.traits
+
+    @property
+    def is_void(self) -> bool:
+        """Whether its values rule out what it names, as a delay of 0 does. It never fires."""
+        values = {**self.parameters, "for_s": self.for_s}
+        is_too_weak = [values[name] <= neutral_value(name) for name in self.kind.strengths]
+        return bool(is_too_weak) and all(is_too_weak)
+
+    @property
     def pauses_scheduler(self) -> bool:
         """Whether it is ``scheduler_pause``, or the same written as an ``activity_pause``."""
         activity = self.parameters.get("activity", "scheduler")
         return self.kind.effect == "pause_activity" and activity == "scheduler"
+
+
+def neutral_value(strength: str) -> int:
+    """Return the value that one of a kind's ``strengths`` must exceed to have an effect."""
+    return 1 if strength == "factor" else 0
 
 
 @functools.lru_cache(maxsize=1)
@@ -237,6 +262,8 @@ def table() -> dict[str, Kind]:
         source.require_known(place, entry, keys, "key")
         source.require_known((*place, "tools"), entry["tools"], TOOLS, "tool")
         source.require_known((*place, "fuzz"), entry.get("fuzz", ()), FUZZ_KEYS, "key")
+        numbers = ("for_s", *entry.get("parameters", ()))
+        source.require_known((*place, "strengths"), entry.get("strengths", ()), numbers, "key")
         require_choice(source, place, entry, "targets", TARGETS, "target")
         require_choice(source, place, entry, "needs", NEEDS, "need")
         defaults: dict[str, Any] = {"effect": CONSULTED, "parameters": {}}

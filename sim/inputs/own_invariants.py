@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import functools
 import inspect
+import reprlib
 import typing
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from typing import Any
 
-from kvpoll.sim.inputs.user_files import reference_of, run_file
+from kvpoll.sim.inputs.user_files import reference_of, require_asserts, run_file
 from kvpoll.spec.blame import blame
 from kvpoll.spec.invariants import Invariant, Monitor
+from kvpoll.spec.invariants.monitor import TimedMonitor
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import EVENTS, Event, Pair, Violated
 
@@ -29,9 +31,11 @@ def invariant(
     A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It
     reports a violation with ``assert`` or by returning False, which may be NumPy's or torch's. It
     must keep no state. A check that needs state is a subclass of
-    ``kvpoll.spec.invariants.Monitor``.
+    ``kvpoll.spec.invariants.Monitor``, whose methods report in the same ways, or with ``violate``.
+    The number 0 counts as False. A result such as a text raises TypeError in the run.
 
-    Raises TypeError for a coroutine or a generator, whose body would never run.
+    Raises TypeError for a coroutine or a generator, whose body would never run, and BadInput if
+    `python -O` has removed its asserts.
     """
     if not isinstance(sentence, str):
         raise TypeError('@invariant needs a sentence: write @invariant("What must hold.")')
@@ -46,6 +50,7 @@ def invariant(
         monitor.invariant = name
         _wrap_handlers(monitor)
         users_file = inspect.stack(0)[1].filename
+        require_asserts(users_file)
         return Invariant(
             name, name, "safety", monitor, sentence, origin=users_file, forbids_event=forbids_event
         )
@@ -81,13 +86,12 @@ def load_invariants(reference: str) -> list[Invariant]:
 
 
 def _wrap_handlers(monitor: type[Monitor]) -> None:
-    """Make the exceptions of a monitor's methods name the invariant and the event."""
-    for name in {*monitor.handles.values(), "begin", "lapse"}:
-        # A wrapper would turn a static method or a class method into an ordinary one.
-        if inspect.isfunction(inspect.getattr_static(monitor, name, None)):
-            method = getattr(monitor, name)
-            _require_plain(method)
-            setattr(monitor, name, _naming_errors(method))
+    """Make the results of a monitor's methods count, and their exceptions name the invariant."""
+    for name in {*monitor.handles.values(), "begin", "lapse", "finish"}:
+        method = inspect.getattr_static(monitor, name, None)
+        if method not in (None, Monitor.finish, TimedMonitor.finish):
+            _require_plain(getattr(monitor, name))
+            setattr(monitor, name, _checking(name, method))
 
 
 def _require_plain(function: Callable[..., Any]) -> None:
@@ -99,18 +103,40 @@ def _require_plain(function: Callable[..., Any]) -> None:
         )
 
 
-def _naming_errors(method: Callable[..., Any]) -> Callable[..., Any]:
+def _checking(name: str, method: Any) -> Callable[..., None]:
+    """Wrap a method of any kind. Its first argument is an event, or the time in seconds."""
+
     @functools.wraps(method)
-    def call(monitor: Monitor, /, *arguments: Any, **keywords: Any) -> Any:
+    def call(monitor: Monitor, /, *arguments: Any, **keywords: Any) -> None:
+        subject = next(iter((*arguments, *keywords.values())), None)
+        bound = method.__get__(monitor, type(monitor)) if hasattr(method, "__get__") else method
         try:
-            return method(monitor, *arguments, **keywords)
+            if subject is None:  # ``begin`` checks nothing.
+                bound()
+                return
+            message = _failure_of(functools.partial(bound, *arguments, **keywords))
         except Exception as error:
-            events = [argument for argument in arguments if isinstance(argument, Event)]
-            occasion = repr(events[0]) if events else f"{method.__name__}()"
+            occasion = repr(subject) if isinstance(subject, Event) else f"{name}()"
             blame(error, monitor.invariant, occasion)
             raise
+        if message is None:
+            return
+        if isinstance(subject, Event):
+            monitor.violate(subject.t, subject.node, _pair_of(subject), message or repr(subject))
+        else:
+            monitor.violate(subject, "R", None, message or f"{name}() has failed")
 
     return call
+
+
+def _failure_of(check: Callable[[], Any]) -> str | None:
+    """Return None if a check holds, or else its message, which may be ""."""
+    try:
+        return "" if _is_false(check()) else None
+    except AssertionError as error:
+        # pytest appends its explanation of the assertion, on further lines.
+        message, _, _ = str(error).partition("\n")
+        return message
 
 
 # -- a user's function
@@ -122,15 +148,8 @@ def _monitor_of(check: Check) -> type[Monitor]:
     event_types = _event_types_of(check)
 
     class FunctionMonitor(Monitor):
-        def check_event(self, event: Any) -> None:
-            try:
-                if not _is_false(check(event)):
-                    return
-                message = ""
-            except AssertionError as error:
-                # pytest appends its explanation of the assertion, on further lines.
-                message, _, _ = str(error).partition("\n")
-            self.violate(event.t, event.node, _pair_of(event), message or repr(event))
+        def check_event(self, event: Any) -> bool | None:
+            return check(event)
 
     FunctionMonitor.handles = {kind: "check_event" for kind in event_types if kind is not Violated}
     return FunctionMonitor
@@ -160,12 +179,14 @@ def _pair_of(event: Event) -> Pair | None:
 
 
 def _is_false(result: Any) -> bool:
-    """Return whether a check's result is False, or an array or tensor with a False in it.
+    """Return whether a check's result is False or 0, or an array or tensor with that in it.
 
-    Raises TypeError for a result that is still to be computed.
+    Raises TypeError for any other kind of result. A text, say, is true but may report an error.
     """
-    if result is None or isinstance(result, bool):
-        return result is False
+    if result is None:
+        return False
+    if isinstance(result, bool | int | float):
+        return not result
     if isinstance(result, Awaitable | Generator | AsyncGenerator):
         raise TypeError(
             f"it returned a {type(result).__name__}, which would never run; return True or False"
@@ -173,4 +194,6 @@ def _is_false(result: Any) -> bool:
     # NumPy and torch are not imported for this. Both convert their values to Python's.
     if hasattr(result, "tolist"):
         return _is_false(result.tolist())
-    return isinstance(result, list | tuple) and any(map(_is_false, result))
+    if isinstance(result, list | tuple):
+        return any(map(_is_false, result))
+    raise TypeError(f"it returned {reprlib.repr(result)}; return True, False or None")

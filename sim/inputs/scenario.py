@@ -18,6 +18,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.sim.inputs.default_pool import with_default_pools
 from kvpoll.sim.inputs.faults import Fault, aimed, draw_fault, engine_kinds, kinds
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order_text import nodes_in, parse_line
@@ -41,10 +42,10 @@ from kvpoll.spec.source import BadInput, Place, Source, nearest
 SCENARIOS: Final = Path(__file__).parents[1] / "scenarios"
 """The folder of the bundled scenarios."""
 
-FORMAT: Final = 5
-"""Today's format, in which answers take pages and the router checks health."""
+FORMAT: Final = 6
+"""Today's format, in which the default pool fits the workload."""
 
-EARLIER_FORMATS: Final = (3, 4)
+EARLIER_FORMATS: Final = (3, 4, 5)
 """Those that a file names in ``format``. The first two had no such key."""
 
 KEYS: Final = {
@@ -408,7 +409,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         fixed_in=data.get("fixed_in", ""),
         draws_faults=data.get("draws_faults", False),
         model=Model(**model),
-        topology=topology,
+        topology=with_default_pools(topology, data),
         timing=Timing(**timing),
         workload=workload,
         faults=faults,

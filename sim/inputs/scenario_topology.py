@@ -20,6 +20,9 @@ RANKS_MAX: Final = 1024
 PAGES_MAX: Final = 10_000_000
 """The most KV pages, aux rows or batch slots of one rank."""
 
+CHECK_INTERVAL_MIN_S: Final = 0.001
+"""The shortest time between two health checks. A run then has half a million for each engine."""
+
 MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew", "stall_s")
 
 
@@ -56,6 +59,10 @@ def _read_router(source: Source, table: Table) -> RouterSettings:
     place = ("topology", "router")
     source.require_forms(place, table, scalar_forms(RouterSettings))
     require_above_0(source, place, table, SWITCHES)
+    for name in ("check_interval_s", "join_interval_s"):
+        if 0 < table.get(name, 0) < CHECK_INTERVAL_MIN_S:
+            problem = f"{name} must be at least {CHECK_INTERVAL_MIN_S}, got {table[name]!r}"
+            raise source.error((*place, name), f"{problem}; every check is simulated")
     return RouterSettings(**table)
 
 

@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import os
-import runpy
 import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from types import ModuleType
+from typing import Any, Final
 
+from kvpoll.sim.inputs.user_code import imported_files, is_installed, syntax_of
 from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import note_input
 from kvpoll.spec.source import BadInput
+
+MODULE_NAME: Final = "kvpoll_user_file"
+
+_run_with_asserts: Final[set[Path]] = set()
+
+
+def file_named_by(reference: str) -> str:
+    """Return the file of ``FILE.py`` or ``FILE.py:NAME``."""
+    return reference if reference.endswith(".py") else reference.rpartition(":")[0]
 
 
 def run_file(option: str, reference: str) -> tuple[dict[str, Any], str]:
@@ -22,11 +33,8 @@ def run_file(option: str, reference: str) -> tuple[dict[str, Any], str]:
 
     Raises BadInput, which names ``option``, if there is no such file or if it raises.
     """
-    if reference.endswith(".py"):
-        file = reference
-        name = ""
-    else:
-        file, _, name = reference.rpartition(":")
+    file = file_named_by(reference)
+    name = reference[len(file) + 1 :]
     path = Path(file)
     if not file.endswith(".py") or not path.is_file():
         raise BadInput(
@@ -37,10 +45,42 @@ def run_file(option: str, reference: str) -> tuple[dict[str, Any], str]:
     try:
         # The file may import from the same folders as under `python -m pytest`.
         with importing_from(path.resolve().parent, Path.cwd()):
-            return runpy.run_path(file, run_name="kvpoll_user_file"), name
+            return _run(file), name
     except (Exception, SystemExit) as error:
         raised = f"{type(error).__name__}: {error}{_last_line_in(file, error)}"
         raise BadInput(f"{option} {reference}: the file raised {raised}") from error
+
+
+def _run(file: str) -> dict[str, Any]:
+    """Run a file and return its globals. Unlike ``runpy``, keep its asserts under `python -O`."""
+    code = compile(Path(file).read_bytes(), file, "exec", dont_inherit=True, optimize=0)
+    _run_with_asserts.add(Path(file).resolve())
+    module = ModuleType(MODULE_NAME)
+    module.__file__ = file
+    sys.modules[MODULE_NAME] = module  # A dataclass looks its module up.
+    try:
+        exec(code, vars(module))
+    finally:
+        sys.modules.pop(MODULE_NAME, None)
+    return vars(module)
+
+
+def require_asserts(file: str) -> None:
+    """Raise BadInput if `python -O` removes an assert from this file or one that it imports."""
+    if not sys.flags.optimize:
+        return
+    kept = _run_with_asserts | {
+        Path(module.__file__).resolve()
+        for module in list(sys.modules.values())
+        if "@pytest_ar" in getattr(module, "__dict__", ()) and module.__file__  # It rewrites them.
+    }
+    for path in sorted(imported_files([file]) - kept):
+        for node in () if is_installed(path) else syntax_of(path):
+            if isinstance(node, ast.Assert):
+                raise BadInput(
+                    f"{path}:{node.lineno}: Python's -O removes this assert, so your invariant "
+                    "could not fail; leave out -O, and unset PYTHONOPTIMIZE"
+                )
 
 
 def _last_line_in(file: str, error: BaseException) -> str:

@@ -27,6 +27,11 @@ BEFORE_FORMAT_5: Final = {
 }
 """Up to format 4, only prompts took pages, and the router took every engine for available."""
 
+PAGES_BEFORE_FORMAT_6: Final = 4096
+"""Up to format 5, the default pool had this many pages of any size."""
+
+FAILING_WRITES: Final = ("write_fail", "write_partial", "write_unsettled")
+
 CORRECTED_PROFILES: Final = {
     "before-sglang-24772": "sglang-0.5.23+set-up-overwrites-failed",
     "before-sglang-27028": "after-sglang-27028+pp_decision=consensus_good_only",
@@ -85,10 +90,61 @@ def upgraded(source: Source, bundled: Path) -> Document:
     bundled: the folder of the explorer's scenarios, which a counterexample may name as its model.
     """
     data = source.data if "format" in source.data else _in_format_3(source, bundled)
+    if _records_failure(data) or data.get("order"):
+        data = _with_writes_as_they_ended(data)
     topology = data.get("topology", {})
     if not isinstance(topology, dict):
         return data
-    return data | {"topology": BEFORE_FORMAT_5 | topology}
+    if source.data.get("format", 0) < 5:
+        topology = BEFORE_FORMAT_5 | topology
+    shapes = {side: topology.get(side, {}) for side in ("prefill", "decode")}
+    pools = {
+        side: {"kv_pages": PAGES_BEFORE_FORMAT_6} | shape
+        for side, shape in shapes.items()
+        if isinstance(shape, dict)
+    }
+    return data | {"topology": topology | pools}
+
+
+def _records_failure(data: Document) -> bool:
+    return any(
+        table.get("shows") or table.get("follows") or table.get("causes")
+        for table in _tables(data, "expect")
+    )
+
+
+def _with_writes_as_they_ended(data: Document) -> Document:
+    """Give each write fault the kind that does today what it did, so that a recorded run repeats.
+
+    Up to format 5, ``late_s`` alone decided: a late write succeeded, and any other failed. A file
+    that records nothing keeps its kinds, and now gets what they name.
+    """
+    before = _tables(data, "fault")
+    faults = [_as_it_ended(table) for table in before]
+    if faults == before:
+        return data
+    renamed = {
+        f"fault:{old.get('kind')}": f"fault:{new.get('kind')}"
+        for old, new in zip(before, faults, strict=True)
+    }
+
+    def with_new_marks(table: Document) -> Document:
+        if not isinstance(table.get("marks"), list):
+            return table
+        return table | {"marks": [renamed.get(str(mark), mark) for mark in table["marks"]]}
+
+    data = data | {"fault": faults}
+    if expectations := _tables(data, "expect"):
+        data["expect"] = list(map(with_new_marks, expectations))
+    return data
+
+
+def _as_it_ended(table: Document) -> Document:
+    if table.get("kind") in FAILING_WRITES and table.get("late_s"):
+        return _without(table, "places", "settle_s", "confirmed") | {"kind": "write_late"}
+    if table.get("kind") == "write_late" and table.get("late_s") == 0:
+        return {"places": 1.0, "settle_s": 0.0, **table, "kind": "write_partial"}
+    return table
 
 
 def _in_format_3(source: Source, bundled: Path) -> Document:
@@ -131,11 +187,7 @@ def _without_serials(data: Document) -> Document:
     that records a failure, or brings a defect, may depend on that. An adapter brings its own
     setting.
     """
-    records_failure = any(
-        table.get("shows") or table.get("follows") or table.get("causes")
-        for table in _tables(data, "expect")
-    )
-    if not records_failure and "defect" not in data:
+    if not _records_failure(data) and "defect" not in data:
         return data
     topology = data.get("topology", {})
     if not isinstance(topology, dict) or topology.get("adapter"):

@@ -155,6 +155,7 @@ def shortfalls_json(outcome: Outcome) -> dict[str, Any]:
         "unsent": outcome.unsent,
         "stayed": outcome.stayed,
         "unfired_rows": outcome.unfired_rows,
+        "unreached_decisions": outcome.unreached,
         "caveats": outcome.caveats,
         "inconclusive": violation_objects(outcome.inconclusive, {}),
     }

@@ -12,10 +12,12 @@ from typing import Any, Final
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.hooks.doubts import doubts as idle_hooks
-from kvpoll.sim.inputs.faults import table
+from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants
+from kvpoll.sim.outcomes.idle_decisions import idle_decisions
 from kvpoll.sim.outcomes.results import as_object, mismatches, unlisted_messages
 from kvpoll.sim.outcomes.unapplied import Tool, unapplied, without_effect
+from kvpoll.sim.outcomes.unserved import unserved
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.conclusion import Conclusion, of_samples
 from kvpoll.spec.invariants.coverage import total_of
@@ -43,7 +45,7 @@ def conclude_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> Co
     if tool == "real" and unfired_rows(prepared.profile, fired=()):
         # Real processes do not report their rows, so the same run in the simulator stands in.
         record["unfired_rows"] = prepared.run(int(outcome.seed))().unfired_rows
-    conclusion = _conclude_record(prepared, record, tool)
+    conclusion = _with_unserved(prepared, _conclude_record(prepared, record, tool), [record])
     return replace(
         conclusion,
         undecided=[FELL_BEHIND] if outcome.inconclusive else [],
@@ -67,12 +69,21 @@ def compare_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> Con
 def conclude_seeds(prepared: Prepared, records: Sequence[Record]) -> Conclusion:
     """Conclude a campaign from the records of the seeds that have run to their end."""
     conclusion = of_samples([_conclude_record(prepared, record, "run") for record in records])
+    conclusion = _with_unserved(prepared, conclusion, records)
     if prepared.has_own_faults or NO_DRAWN_FAULT in conclusion.idle:
         return conclusion
     if kinds := ", ".join(unfired_in_seeds(records)):
         missed = f"drawn faults that never fired in any seed: {kinds}; run more seeds"
         return replace(conclusion, misses=[missed])
     return conclusion
+
+
+def _with_unserved(
+    prepared: Prepared, conclusion: Conclusion, records: Sequence[Record]
+) -> Conclusion:
+    if conclusion.is_broken:
+        return conclusion
+    return replace(conclusion, idle=[*conclusion.idle, *unserved(prepared, records)])
 
 
 def _conclude_record(prepared: Prepared, record: Record, tool: Tool) -> Conclusion:
@@ -86,6 +97,8 @@ def _conclude_record(prepared: Prepared, record: Record, tool: Tool) -> Conclusi
     # A defect that has broken an invariant has taken effect, with or without all of its rows.
     if not is_broken:
         idle += idle_rows(record.get("unfired_rows", ()))
+        kinds = [fault["kind"] for fault in record["faults"]]
+        idle += idle_decisions(prepared, tool, kinds, record.get("unreached_decisions", ()))
         if record.get("requests") == 0:
             idle.append(NO_REQUEST)
     doubts = [*_shortfalls(prepared, record), *unapplied(prepared, tool)]
@@ -99,6 +112,10 @@ def fault_name(kind: str, target: str, at_s: float, trigger: Mapping[str, Any] |
     """Name a fault, as in "rank_crash on D0 at 60 s"."""
     start = f"at {at_s:g} s" if trigger is None else f"with a trigger on {trigger['event']}"
     return f"{kind} on {target} {start}"
+
+
+def _name(fault: Fault) -> str:
+    return fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
 
 
 def _name_of(fault: Record) -> str:
@@ -115,13 +132,15 @@ def _idle_faults(prepared: Prepared, record: Record) -> Iterator[str]:
             yield NO_DRAWN_FAULT
         return
     namesakes = Counter[str]()
+    # ``without_effect`` names those that cannot fire, with the reason.
+    void = [_name(fault) for fault in prepared.scenario.faults if fault.is_void]
     for fault in faults:
         name = _name_of(fault)
         namesakes[name] += 1
         # Seeds are compared by these sentences, so no two faults may share one.
         if namesakes[name] > 1:
             name += f" (number {namesakes[name]})"
-        if not fault["fired"]:
+        if not fault["fired"] and name not in void:
             yield f"your fault never fired: {name}; {_how_to_fire(fault['kind'])}"
 
 
@@ -168,7 +187,7 @@ def _shortfalls(prepared: Prepared, record: Record) -> Iterator[str]:
     """Describe what a run has played only in part."""
     # A drawn fault was never asked to last for any particular time.
     for fault in prepared.scenario.faults if prepared.has_own_faults else ():
-        name = fault_name(fault.kind.name, fault.target, fault.at_s, fault.trigger)
+        name = _name(fault)
         if fault.id in record.get("short_counts", ()):
             yield (
                 f"{name} struck less often than its count of {fault.parameters['count']}; "

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import random
 from collections.abc import Mapping
 from typing import Any
 
+from kvpoll.sim.inputs.default_pool import default_pages
 from kvpoll.sim.inputs.scenario import FORMAT
 from kvpoll.sim.inputs.scenario_text import Document, fault_entry
 from kvpoll.sim.inputs.topology import Topology
@@ -15,18 +15,18 @@ from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec.trace import Admitted, Stream
 from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks.engine import EngineShape
 
 
 def document_of(run: Run) -> Document:
     """Return the scenario data of a run, which lists every request and fault of its seed."""
     scenario = run.scenario
     seed = scenario.seed + int(run.seed)
-    arrivals = run.arrivals
-    if arrivals is None:
-        arrivals = scenario.workload(random.Random(f"{seed}/workload"), scenario.timing.hostile_s)
+    arrivals = run.all_arrivals
     if any(isinstance(arrival, Turn) for arrival in arrivals) and not scenario.order:
         arrivals = _as_sent(run, arrivals)
     own_defects = [defect for defect in run.profile.defects if not defect.is_shipped]
+    workload = {"kind": "requests", "requests": list(map(_request_table, arrivals))}
     document = {
         "format": FORMAT,
         "title": scenario.title,
@@ -34,9 +34,9 @@ def document_of(run: Run) -> Document:
         "profile": run.profile.name,
         "seed": seed,
         "order": list(scenario.order),
-        "topology": _topology_table(scenario.topology),
+        "topology": _topology_table(scenario.topology, workload),
         "model": _changed_fields(scenario.model),
-        "workload": {"kind": "requests", "requests": list(map(_request_table, arrivals))},
+        "workload": workload,
         "timing": _changed_fields(scenario.timing),
         "faults": dict(scenario.budget) if scenario.order else {},
         "fault": list(map(fault_entry, run.schedule)),
@@ -82,11 +82,13 @@ def _as_sent(run: Run, arrivals: list[Arrival]) -> list[Arrival]:
     return [Arrival(*by_rid[admitted.rid])._replace(t=admitted.t) for admitted in sent]
 
 
-def _topology_table(topology: Topology) -> dict[str, Any]:
-    """Return the table [topology], without the settings that its adapter implies."""
+def _topology_table(topology: Topology, workload: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table [topology], without the settings that its adapter and workload imply."""
+    shape = EngineShape(kv_pages=default_pages(topology.page_tokens, workload))
+    implied = Topology(prefill=shape, decode=shape)
     if not topology.adapter:
-        return _changed_fields(topology)
-    implied = Topology().as_adapter(topology.adapter)
+        return _changed_fields(topology, implied)
+    implied = implied.as_adapter(topology.adapter)
     return {"adapter": topology.adapter} | _changed_fields(topology, implied)
 
 
@@ -102,8 +104,9 @@ def _changed_fields(record: Any, baseline: Any = None) -> dict[str, Any]:
             table["groups"] = {
                 group.name: _changed_fields(group, CacheGroup(group.name)) for group in value
             }
-        elif value != getattr(baseline, field.name):
-            table[field.name] = _changed_fields(value) if dataclasses.is_dataclass(value) else value
+        elif value != (usual := getattr(baseline, field.name)):
+            is_table = dataclasses.is_dataclass(value)
+            table[field.name] = _changed_fields(value, usual) if is_table else value
     return table
 
 

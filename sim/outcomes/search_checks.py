@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Final
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants
+from kvpoll.sim.outcomes.idle_decisions import idle_decisions
 from kvpoll.sim.outcomes.unapplied import unapplied, without_effect
+from kvpoll.sim.outcomes.unserved import unserved_without_faults
 from kvpoll.spec.conclusion import Conclusion
 from kvpoll.spec.own_rows import idle_rows
 
@@ -45,6 +47,7 @@ def conclude_search(prepared: Prepared, explored: Explored) -> Conclusion:
         return Conclusion(is_broken=True, idle=idle, doubts=doubts)
 
     idle += idle_rows(explored.unfired_rows)
+    idle += idle_decisions(prepared, "explore", explored.scenario.budget)
     idle += [
         f"your fault never fired in any interleaving: {kind}; remove it, or add what it acts on"
         for kind in explored.unfired
@@ -53,6 +56,7 @@ def conclude_search(prepared: Prepared, explored: Explored) -> Conclusion:
         idle.append(NO_REQUEST)
         return Conclusion(idle=idle, doubts=doubts)
 
+    idle += unserved_without_faults(prepared, seed=0)
     undecided = list(_unchecked_selection(prepared, explored))
     for gap in explored.gaps:
         omits_all = set(gap.invariants) >= prepared.protocol.invariants.keys()

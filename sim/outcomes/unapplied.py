@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import Final, Literal, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.inputs.faults import IGNORES, TOOLS, Fault
+from kvpoll.sim.inputs.faults import IGNORES, TOOLS, Fault, neutral_value
 from kvpoll.sim.inputs.model import PULL_SETTINGS
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.topology import Topology, rank_names
@@ -128,6 +128,7 @@ def without_effect(prepared: Prepared) -> list[str]:
     """Describe the user's changes to the protocol, and the faults, that no tool can apply here."""
     problems = list(_ignored_in_profile(prepared, is_own=True))
     for fault in prepared.scenario.faults if prepared.has_own_faults else ():
+        problems += _too_weak(fault)
         problems += _unread_clock(prepared, fault)
     return problems
 
@@ -151,9 +152,10 @@ def changed_keys(scenario: Scenario) -> list[str]:
         default_topology = default_topology.as_adapter(scenario.topology.adapter)
     defaults = _flattened(default_topology, Timing())
     values = _flattened(scenario.topology, scenario.timing)
-    if "numbers_messages" not in scenario.source.text:
-        # The user has not set it. Only the migration of an older format can have changed it.
-        del values["numbers_messages"]
+    # Unless the user has set these, only the file's format or its page size can have changed them.
+    for key in ("numbers_messages", "prefill.kv_pages", "decode.kv_pages"):
+        if key.rpartition(".")[2] not in scenario.source.text:
+            del values[key]
     # A tool that lacks these does what their value asks for.
     del values["answers_take_pages"]
     if scenario.topology.router.is_blind:
@@ -257,6 +259,13 @@ def _ignored_in_fault(prepared: Prepared, fault: Fault) -> Iterator[str]:
 
     if effect == "stage_abort" and not _names_whole_stage(fault):
         yield f"{name} ignores the rank in {fault.target}; name the engine, and set `stage`"
+
+
+def _too_weak(fault: Fault) -> Iterator[str]:
+    """Describe a fault whose values rule out what it names."""
+    if fault.is_void:
+        wanted = " or ".join(f"{name} above {neutral_value(name)}" for name in fault.kind.strengths)
+        yield f"your fault never fired: {fault.kind.name} on {fault.target} needs {wanted}"
 
 
 def _unread_clock(prepared: Prepared, fault: Fault) -> Iterator[str]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import repeat
-from typing import NamedTuple
+from typing import Final, NamedTuple, cast
 
 from kvpoll.sim.schedulers.cache_groups import RankCache
 from kvpoll.spec.trace import Contents, PageTag, Pair, Released, Reserved
@@ -15,6 +15,39 @@ from kvpoll.statemachine.ranks.pool import Pool
 
 RowOwner = tuple[Pair | None, str | None]
 """Names the request for which an aux row was filled, and the prefill rank that filled it."""
+
+LISTED_PAGES_MAX: Final = 1 << 16
+"""A larger pool does not list its unused pages: with pages of one token, it has millions."""
+
+
+class SparseFreeList:
+    """Behaves as ``list(range(size))`` from whose end pages are taken, and to which they return.
+
+    unused: the pages below this number have never been taken.
+    returned: the other free pages.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.unused = size
+        self.returned: list[int] = []
+
+    def __len__(self) -> int:
+        return self.unused + len(self.returned)
+
+    def __getitem__(self, tail: slice) -> list[int]:
+        return [*range(tail.start, self.unused), *self.returned[max(0, tail.start - self.unused) :]]
+
+    def __delitem__(self, tail: slice) -> None:
+        del self.returned[max(0, tail.start - self.unused) :]
+        self.unused = min(self.unused, tail.start)
+
+    def extend(self, pages: Iterable[int]) -> None:
+        """Put pages back."""
+        self.returned.extend(pages)
+
+    def sort(self) -> None:
+        """Put the pages in order."""
+        self.returned.sort()
 
 
 class Placed(NamedTuple):
@@ -37,7 +70,11 @@ class KVMemory(Pool):
     cache: RankCache | None = None
 
     def __init__(self, host: Host, node: str, size: int, cache: RankCache | None = None) -> None:
-        super().__init__(host, node, "kv", size)
+        is_listed = size <= LISTED_PAGES_MAX
+        super().__init__(host, node, "kv", size if is_listed else 0)
+        if not is_listed:
+            self.size = size
+            self.free = cast(list[int], SparseFreeList(size))
         if cache is not None:
             self.cache = cache
         self.contents: dict[str, dict[int, Placed]] = {}

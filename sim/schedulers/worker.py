@@ -131,7 +131,7 @@ class Job:
     own: its incarnation on this rank.
     entry: the rank's record of it, once it is admitted.
     state: the state of its queue machine; see ``queue``.
-    pages: its source pages on prefill. A direct decode engine keeps its target pages here.
+    pages: its source pages on prefill. A direct or hooked decode keeps its target pages here.
     computed, chunks: the tokens that prefill has computed, and in how many chunks.
     aborted: the cause, if the scheduler was asked to abort it.
     was_given_pages: the scheduler has reached the step that hands pages to the rank.

@@ -111,7 +111,7 @@ def _pause(injection: Injection[FaultCluster], fault: Fault) -> Iterator[None]:
     """Pause a process, as SIGSTOP does, and resume it at the end."""
     resume = injection.cluster.pause(fault.target)
     engine = injection.cluster.engine(engine_of(fault.target))
-    if fault.for_s and (engine is None or engine.up):
+    if engine is None or engine.up:
         injection.fired(fault)
     yield
     resume()
@@ -199,8 +199,7 @@ def _lose_messages(injection: Injection[Cluster], fault: Fault) -> Iterator[None
 def _delay_messages(injection: Injection[FaultCluster], fault: Fault) -> Iterator[None]:
     delay = (fault.target, fault.parameters["delay_s"], fault.parameters.get("random", False))
     injection.world.network.delays.append(delay)
-    if fault.parameters["delay_s"]:
-        injection.await_hit(fault, fault.kind.effect, fault.target)
+    injection.await_hit(fault, fault.kind.effect, fault.target)
     yield
     injection.world.network.delays.remove(delay)
 
@@ -217,8 +216,7 @@ def _slow_rank(injection: Injection[SlowableCluster], fault: Fault) -> Iterator[
     slowdown = (fault.target, fault.parameters["factor"])
     for engine in injection.cluster.engines():
         engine.slowdowns.append(slowdown)
-    if fault.parameters["factor"] != 1:
-        injection.await_hit(fault, fault.kind.effect, fault.target)
+    injection.await_hit(fault, fault.kind.effect, fault.target)
     yield
     for engine in injection.cluster.engines():
         engine.slowdowns.remove(slowdown)
@@ -229,8 +227,7 @@ def _slow_link(injection: Injection[FaultCluster], fault: Fault) -> Iterator[Non
     transport = injection.cluster.transport
     slowdown = (fault.target, fault.parameters["factor"])
     transport.slow.append(slowdown)
-    if fault.parameters["factor"] != 1:
-        injection.await_hit(fault, fault.kind.effect, fault.target)
+    injection.await_hit(fault, fault.kind.effect, fault.target)
     yield
     transport.slow.remove(slowdown)
     transport.hurry()
@@ -246,13 +243,17 @@ class _Strike:
     share: float
 
     def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
-        """Make a write that would take ``duration_s`` finish late, or land in part and fail."""
-        self.injection.fired(self.fault)
-        late_s = self.fault.parameters["late_s"]
-        end = transport.finish if late_s else functools.partial(self._fail, transport)
-        transport.end_struck(write, duration_s + late_s, end)
+        """Make a write that would take ``duration_s`` end late, or land in part and fail."""
+        end: Callable[[Write], None] = transport.finish
+        if self.fault.fails_writes:
+            end = functools.partial(self._fail, transport)
+        else:
+            self.injection.fired(self.fault)
+        transport.end_struck(write, duration_s + self.fault.parameters["late_s"], end)
 
     def _fail(self, transport: Transport, write: Write) -> None:
+        if not transport.is_writer_gone(write):
+            self.injection.fired(self.fault)
         world = transport.world
         parameters = self.fault.parameters
         world.expect_effect(parameters["settle_s"])

@@ -88,7 +88,9 @@ class Injection(Generic[Cluster_co]):
         )
 
     def fired(self, fault: Fault) -> None:
-        """Record that the fault had an effect."""
+        """Record that the fault had its effect, unless its values rule that out."""
+        if fault.is_void:
+            return
         self.acted.add(fault.id)
         self.world.mark(fault.target, f"fault:{fault.kind.name}")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import random
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field
@@ -42,7 +43,17 @@ from kvpoll.spec.invariants import Coverage
 from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WITH_ASSIGNED, WITH_PEERS, Healed, Pair, Stream, Violated, encode
+from kvpoll.spec.trace import (
+    WITH_ASSIGNED,
+    WITH_END,
+    WITH_PEERS,
+    Ended,
+    Healed,
+    Pair,
+    Stream,
+    Violated,
+    encode,
+)
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 
@@ -91,6 +102,7 @@ class Outcome:
     short_counts: fault id -> how often it struck, if that was less often than its ``count``.
     with_slack: the invariants whose time bounds were longer than in a simulation.
     unfired_rows: the "file:line" of each row of the user's defects that no machine took.
+    unreached: the decisions of ``spec/engine.toml`` whose code the run never reached.
     """
 
     scenario: str
@@ -123,6 +135,7 @@ class Outcome:
     short_counts: dict[str, int] = field(default_factory=dict)
     with_slack: frozenset[str] = frozenset()
     unfired_rows: list[str] = field(default_factory=list)
+    unreached: list[str] = field(default_factory=list)
 
     @property
     def holds(self) -> bool:
@@ -203,14 +216,11 @@ class Run:
         stream = Stream()
         world = self._make_world(stream)
         stop_endless_calls(world, self.profile)
-        arrivals = self.arrivals
-        if arrivals is None:
-            arrivals = self.scenario.workload(
-                world.random("workload"), self.scenario.timing.hostile_s
-            )
+        arrivals = self.all_arrivals
         recorder = None
         if self.trace is not None or self.record:
-            recorder = Recorder(stream, self.header(arrivals), self.trace)
+            header = self.header(arrivals) | {"kvpoll_trace": WITH_END}
+            recorder = Recorder(stream, header, self.trace)
         if self.collect is not None:
             stream.subscribe_all(self.collect.append)
         if self.listen is not None:
@@ -246,15 +256,29 @@ class Run:
             unsent=0 if self.scenario.order else count_unsent(arrivals, world.now),
             stayed=cluster.router.stayed,
             unfired_rows=unfired_rows(self.profile, world.machines.fired),
+            unreached=chains.unreached,
         )
 
     def _make_world(self, stream: Stream) -> World:
         scenario = self.scenario
-        seed = scenario.seed + int(self.seed) if scenario.seed else self.seed
         world_class: type[World] = World
         if scenario.order:
             world_class = ClockedWorld if scenario.timing.tick_s else OrderedWorld
-        return world_class(self.protocol, self.profile, scenario.topology, seed, stream, self.check)
+        return world_class(
+            self.protocol, self.profile, scenario.topology, self._whole_seed, stream, self.check
+        )
+
+    @property
+    def _whole_seed(self) -> int | str:
+        return self.scenario.seed + int(self.seed) if self.scenario.seed else self.seed
+
+    @property
+    def all_arrivals(self) -> list[Arrival]:
+        """Return the requests of this run, without the probes."""
+        if self.arrivals is not None:
+            return self.arrivals
+        rng = random.Random(f"{self._whole_seed}/workload")
+        return self.scenario.workload(rng, self.scenario.timing.hostile_s)
 
     def _play_to_end(
         self,
@@ -269,6 +293,7 @@ class Run:
                 self._play_in_order(world, cluster, arrivals)
             else:
                 self._play(world, cluster, injector, arrivals)
+            world.emit(Ended(world.now, "R"))
         except Enough:
             pass
         except KeyboardInterrupt:
@@ -326,7 +351,7 @@ class Run:
                 defect.name for defect in self.profile.defects if defect.has_only_hooks
             ],
         }
-        # A trace declares the oldest format that can express it.
+        # A trace of real processes declares the oldest format that can express it.
         if any(fault.peer != "*" for fault in self.schedule):
             version = WITH_PEERS
         elif not topology.counts_attempts:

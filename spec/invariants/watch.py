@@ -145,7 +145,7 @@ class Watch:
 
     def finish(self, t: float) -> None:
         """End the trace at ``t``. Deadlines up to and including it are checked."""
-        self._check_deadlines(t, [monitor.finish for monitor in self._timed])
+        self._check_deadlines(t, [monitor.finish for monitor in self.monitors.values()])
 
     def _check_deadlines(self, t: float, checks: list[Callable[[float], None]]) -> None:
         """Run several monitors' deadline checks, and record their violations in time order."""

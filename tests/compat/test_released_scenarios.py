@@ -90,11 +90,11 @@ def test_a_race_that_needs_an_unnoticed_loss_reproduces_unless_the_file_has_form
 def test_a_migrated_scenario_keeps_its_meaning_when_it_is_written_again(released: Path) -> None:
     scenario = load_scenario(released / "field/trtllm-17665.toml", PROTOCOL)
     document = document_of(Run(PROTOCOL, scenario, PROTOCOL.profile("reference")))
-    assert document["format"] == 5 and not read(document, PROTOCOL).topology.numbers_messages
+    assert document["format"] == 6 and not read(document, PROTOCOL).topology.numbers_messages
     assert scenario.as_adapter("vllm").topology.numbers_messages
 
 
-@pytest.mark.parametrize("number", [2, 6, "3", 3.0])
+@pytest.mark.parametrize("number", [2, 7, "3", 3.0])
 def test_another_format_is_refused(number: object) -> None:
     with pytest.raises(BadInput, match=r"unknown scenario format .* reads format = 3"):
         sim.run({"format": number, "workload": {"kind": "synthetic"}})
@@ -102,5 +102,5 @@ def test_another_format_is_refused(number: object) -> None:
 
 def test_todays_scenarios_name_their_format() -> None:
     assert [
-        path.name for path in SCENARIOS.rglob("*.toml") if "format = 5\n" not in path.read_text()
+        path.name for path in SCENARIOS.rglob("*.toml") if "format = 6\n" not in path.read_text()
     ] == []

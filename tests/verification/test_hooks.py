@@ -17,6 +17,7 @@ from support.markers import quick
 from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.sim import hooks
+from kvpoll.sim.hooks import DecodeHooks
 from kvpoll.sim.hooks.decisions import HOOKS_OF
 from kvpoll.sim.hooks.loading import PARTS, checked, steps_of
 from kvpoll.sim.inputs.model import PULL_SETTINGS
@@ -460,3 +461,23 @@ def test_the_built_in_hooks_use_only_what_a_user_could():
         assert checked(each)
         for method in filter(inspect.isfunction, vars(each).values()):
             assert private.isdisjoint(method.__code__.co_names), method
+
+
+class PublishesReversed(DecodeHooks):
+    def publish(self, job, pages):
+        super().publish(job, pages[::-1])
+
+
+class AllocatesReversed(DecodeHooks):
+    def allocate(self, pair, count):
+        return super().allocate(pair, count)[::-1]
+
+
+@pytest.mark.parametrize("model", [{}, {"cached_tokens": 1024}])
+@pytest.mark.parametrize(
+    ("hooks", "names"), [(PublishesReversed, {"S5"}), (AllocatesReversed, set())]
+)
+def test_s5_judges_the_pages_in_the_order_in_which_decode_reads_them(hooks, names, model):
+    requests = [{"at_s": 1, "input_tokens": 4096, "output_tokens": 2}]
+    scenario = {"format": 6, "model": model, "workload": {"kind": "requests", "requests": requests}}
+    assert set(sim.run(scenario, hooks=[hooks]).outcome.violations) == names

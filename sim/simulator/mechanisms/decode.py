@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from kvpoll.sim.hooks import AuxRow, DecodeHooks, Pages
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.schedulers.decode import DecodeScheduler
 from kvpoll.sim.schedulers.lockstep import LockstepGroup
 from kvpoll.sim.schedulers.messages import Commands
@@ -140,6 +141,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     def publish(self, job: Job, pages: Pages) -> None:
         """Ask prefill for the pages that the cache lacks, and always for the last one."""
+        job.pages = pages
         if self.stage.model.staging_slots:
             self.host.mark(self.node, "staged")
             self.ring[job.own] = False
@@ -207,11 +209,17 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
             self.turns.again(self.index)
 
     def committed(self, entry: Entry) -> None:
-        """Trace the cached pages together with the transferred ones, for the data check (S5)."""
+        """Trace the pages that decode now reads, for the data check (S5).
+
+        They include the cached ones, and hooks may have published others, or in another order.
+        """
         own = entry.incarnation
         routes = self.rank.routes.get(self.rank.key(entry.incarnation), ())
         writers = tuple(route.node for route in routes if not route.dummy)
-        contents = self.kv.read(self.prefixes.get(own.pair, ()) + tuple(entry.pages), writers)
+        job = self.by_pair.get(own.pair)
+        # A hook may have allocated the pages itself, instead of the usual admission.
+        pages = job.pages if job is not None and job.pages else self.kv.held.get(own.pair, ())
+        contents = self.kv.read(pages or tuple(entry.pages), writers)
         row_pair, row_source = self.kv.read_row(entry.row, routes)
         self.host.emit(
             Committed(
@@ -227,12 +235,15 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     def _commit(self, job: Job) -> None:
         super()._commit(job)
-        if self.collectives.size == 1 and self.stage.fire_fault("preemption", self.node):
-            self.host.after(
-                2 * self.engine.shape.iteration_s,
-                self.if_queued(self.hooks.preempt, "Running"),
-                job,
-            )
+        if self.collectives.size > 1:
+            return
+        if fault := self.stage.claim_fault("preemption", self.node):
+            preempt = self.if_queued(self._preempt, "Running")
+            self.host.after(2 * self.engine.shape.iteration_s, preempt, job, fault)
+
+    def _preempt(self, job: Job, fault: Fault) -> None:
+        self.stage.injector.fired(fault)
+        self.hooks.preempt(job)
 
     # -- the end of the request
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 from kvpoll.sim.hooks import RouterHooks
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.schedulers.messages import Command
 from kvpoll.sim.schedulers.router import Fleet, Router
 from kvpoll.sim.schedulers.router_health import EngineHealth
@@ -23,7 +23,7 @@ class RetryingRouter(Router):
 
     A retry is a new request, such as ``r0-retry``.
 
-    lags: the parameters of the fault ``router_lag``, for each request that it has hit.
+    lags: the fault ``router_lag``, for each request that it has hit.
     sent_t: when each delayed leg is sent, by its request and side.
     repeats: the legs that the fault ``leg_repeat`` sends again.
     """
@@ -31,7 +31,7 @@ class RetryingRouter(Router):
     def __init__(self, stage: MechanismContext, fleet: Fleet, health: EngineHealth | None) -> None:
         super().__init__(stage.world, fleet, health)
         self.stage = stage
-        self.lags: dict[str, Mapping[str, float]] = {}
+        self.lags: dict[str, Fault] = {}
         self.sent_t: dict[tuple[str, str | None], float] = {}
         self.before_dispatch.append(self._note_lags)
         self.repeats = Repeats(stage, fleet, super()._send)
@@ -91,9 +91,9 @@ class RetryingRouter(Router):
     def _dispatch(self, request: Request, side: str) -> None:
         engine = self._engine(side, request)
         self.repeats.leg_dispatched(request, side)
-        reset = self.stage.fire_fault(RESET, engine)
+        reset = self.stage.claim_fault(RESET, engine)
         if reset is not None:
-            self.host.after(reset.parameters["after_s"], self._reset, side, request)
+            self.host.after(reset.parameters["after_s"], self._reset, reset, side, request)
         delay = self.stage.fire_fault("leg_delay", engine)
         if delay is not None:
             delay_s = delay.parameters["delay_s"]
@@ -105,14 +105,22 @@ class RetryingRouter(Router):
             self._send_request(side, request)
 
     def _note_lags(self, request: Request) -> None:
-        fault = self.stage.fire_fault("router_lag", "R")
+        fault = self.stage.claim_fault("router_lag", "R")
         if fault is not None:
-            self.lags[request.rid] = fault.parameters
+            self.lags[request.rid] = fault
+
+    def _lag_s(self, request: Request, parameter: str) -> float:
+        """Return one of a request's lags, which the caller applies."""
+        fault = self.lags[request.rid]
+        lag_s: float = fault.parameters[parameter]
+        if lag_s:
+            self.stage.injector.fired(fault)
+        return lag_s
 
     def _send_lagging(self, side: str, request: Request) -> None:
         """Send a leg late. It arrives even if its request ends meanwhile."""
         is_failover = side == "decode" and request.rid in self.failed_over
-        lag_s = self.lags[request.rid]["failover_s" if is_failover else f"{side}_s"]
+        lag_s = self._lag_s(request, "failover_s" if is_failover else f"{side}_s")
         if is_failover and lag_s > self.stage.world.bounds.propagate_s:
             # Prefill need not wait for so slow a router.
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=DRAINING))
@@ -136,14 +144,15 @@ class RetryingRouter(Router):
     def _send_cancel(self, request: Request, side: str, cause: str) -> None:
         command: Command = ("abort", request.rid, cause)
         if request.rid in self.lags and cause in (DRAINING, DECLINED):
-            lag_s = self.lags[request.rid]["cancel_s"]
+            lag_s = self._lag_s(request, "cancel_s")
             self.stage.world.postpone(lag_s, super()._send, side, request, "Cancel", command)
         else:
             super()._send(side, request, "Cancel", command)
 
-    def _reset(self, side: str, request: Request) -> None:
+    def _reset(self, fault: Fault, side: str, request: Request) -> None:
         """Break a leg's connection. The router cannot know whether the engine runs the request."""
         if request.rid in self.active:
+            self.stage.injector.fired(fault)
             self.host.emit(GivenUp(t=self.host.now, node="R", pair=request.pair, cause=RESET))
             self.hooks.connection_lost(request, side)
 

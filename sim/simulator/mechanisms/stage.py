@@ -61,6 +61,10 @@ class MechanismContext:
                 return fault
         return None
 
+    def claim_fault(self, kind: str, node: str) -> Fault | None:
+        """Like ``fire_fault``, for an effect that comes later, if at all. The caller reports it."""
+        return next(filter(self.injector.count_strike, self.active(kind, node)), None)
+
     def altered(self, node: str, message: str, parts: Any) -> Any:
         """Apply the faults that change a field of a message or aux row, and return its parts."""
         for fault in self.active(MESSAGE_FIELD, node):

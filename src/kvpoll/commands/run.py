@@ -40,6 +40,7 @@ from kvpoll.commands.verdict import (
     show_view_command,
     show_violations,
 )
+from kvpoll.sim.campaigns.campaign import require_seed_count
 from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
@@ -184,6 +185,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if arguments.record is not None or arguments.real or arguments.engine:
             option = "--first" if plan.hunts else "--seeds"
             raise BadInput(f"{option} cannot be combined with --record, --real or --engine")
+        require_seed_count(arguments.seeds or 0, "--seeds")
         if not plan.hunts:
             return seeds.act(plan, arguments, screen)
         from kvpoll.commands import hunt  # It loads the explorer, which a plain run can do without.

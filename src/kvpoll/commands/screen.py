@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import sys
 import textwrap
 import time
@@ -44,6 +45,13 @@ GAP = "  "
 STYLES = {"holds": "green", "breaks": "red", "yes": "green", "no": "yellow", "NO": "bold red"}
 """Colours of cells that are just this word."""
 
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+
+
+def inert(text: str) -> str:
+    """Escape control characters but newline and tab, so that a file cannot steer a terminal."""
+    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], text)
+
 
 class Screen:
     """Standard output and standard error of one command.
@@ -59,6 +67,7 @@ class Screen:
 
     def say(self, text: str = "", style: str | None = None) -> None:
         """Print one line without wrapping it, so that it can be copied."""
+        text = inert(text)
         if self.out is None:
             print(text, flush=True)
             return
@@ -79,19 +88,19 @@ class Screen:
     def prose(self, text: str) -> None:
         """Print text that may be wrapped at words on a terminal."""
         if self.out is None:
-            print(text)
+            print(inert(text))
         else:
-            self.out.print(text)
+            self.out.print(inert(text))
 
     def warn(self, *texts: str) -> None:
         """Print warnings on standard error."""
         for text in texts:
-            print(f"kvpoll: warning: {text}", file=sys.stderr, flush=True)
+            print(f"kvpoll: warning: {inert(text)}", file=sys.stderr, flush=True)
 
     def error(self, *texts: str) -> None:
         """Print errors on standard error."""
         for text in texts:
-            print(f"kvpoll: {text}", file=sys.stderr, flush=True)
+            print(f"kvpoll: {inert(text)}", file=sys.stderr, flush=True)
 
     def conclude(self, failure: str, success: str) -> None:
         """Print what has failed, in red. If that is "", print ``success`` in green."""
@@ -122,6 +131,7 @@ class Screen:
         * line: a column of commands, which must not be wrapped. If the terminal is too narrow, its
           cells are listed below the table instead, in the same order.
         """
+        rows = [[inert(cell) for cell in row] for row in rows]
         widths = [max(len(row[place]) for row in [columns, *rows]) for place in range(len(columns))]
         if self.out is None:
             for row in [columns, *rows]:
@@ -185,10 +195,10 @@ class Screen:
             yield log
             return
         spinner_name = "line" if self.err.options.ascii_only else "dots"
-        with self.err.status(self._step + label, spinner=spinner_name) as spinner:
+        with self.err.status(inert(self._step + label), spinner=spinner_name) as spinner:
             self.drawing = True
             try:
-                yield lambda text: spinner.update(self._step + text)
+                yield lambda text: spinner.update(inert(self._step + text))
             finally:
                 self.drawing = False
 

@@ -142,6 +142,7 @@ class Traces:
                 )
         self.header = {**traces[0].header, "part": "both"}
         self.format = "kvpoll"
+        self.is_cut = False  # Only the simulator promises an end mark, and it writes one trace.
         self.name = traces[0].name
         self.line = 1
         self.lines = 0

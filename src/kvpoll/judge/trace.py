@@ -21,7 +21,7 @@ from kvpoll.judge.sglang_trace import read_line
 from kvpoll.spec import file_limits
 from kvpoll.spec.file_access import decoded, is_gzipped, note_input
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import VERSIONS, decoder
+from kvpoll.spec.trace import VERSIONS, WITH_END, Ended, decoder
 
 
 class Trace:
@@ -33,6 +33,7 @@ class Trace:
     * format: "kvpoll", or "sglang" for an instrumented SGLang, whose trace has no header line.
     * header: the fields of the header line.
     * line: the line number of the latest event, from 1.
+    * is_cut: it has been read to its end, and lacks the end mark that its header promises.
     * size: the size of the file in bytes, or 0 for standard input.
     """
 
@@ -42,6 +43,7 @@ class Trace:
         self.line = 0
         self.size = 0
         self.format = "kvpoll"
+        self.is_cut = False
         self._file: Any = sys.stdin.buffer
         note_input("/dev/stdin" if path == "-" else path)
         if path != "-":
@@ -102,12 +104,16 @@ class Trace:
     def _events(self) -> Iterator[Any]:
         last = float("-inf")
         decode_line = decoder()
+        promises_end = self.header["kvpoll_trace"] >= WITH_END
+        events: list[Any] = [None]
         for line in self._lines:
             try:
                 events = decode_line(line)
             except (ValueError, RecursionError) as error:
                 if line.isspace():
                     continue
+                if promises_end and not line.endswith(b"\n"):
+                    break  # The cut is within this line.
                 raise BadInput(f"{self.name}:{self.line}: {error}") from None
             t = events[0].t
             if not t >= last:  # A NaN fails this too.
@@ -115,6 +121,7 @@ class Trace:
                 raise BadInput(f"{problem}; events must be sorted by time")
             last = t
             yield from events
+        self.is_cut = promises_end and not isinstance(events[-1], Ended)
 
     def _sglang_events(self) -> Iterator[Any]:
         last = -1

@@ -35,6 +35,11 @@ PARTIAL_NOTES: Final[dict[Any, str]] = {
     ),
 }
 
+CUT: Final = (
+    "the trace lacks the end mark of its run, so the file is cut or the run was interrupted; "
+    "record it again"
+)
+
 TICK: Final = 1 << 16
 """The number of lines between two calls of ``progress``."""
 
@@ -59,6 +64,7 @@ class Verdict:
     * broken, counts: invariant id -> its first violation, and the number of its violations.
     * notes: caveats, such as what could not be checked.
     * interrupted: Ctrl-C ended the validation early.
+    * is_cut: the trace lacks the end mark that its header promises.
     * coverage: invariant id -> how many requests it checked and exempted.
     * selected: the invariants that were asked for by name.
     * idle_rows: a sentence for each row of the user's defects that no checked step took.
@@ -81,6 +87,7 @@ class Verdict:
     names: dict[Pair, str] = field(default_factory=dict)
     selected: tuple[str, ...] = ()
     idle_rows: list[str] = field(default_factory=list)
+    is_cut: bool = False
 
     @property
     def conclusion(self) -> Conclusion:
@@ -89,6 +96,8 @@ class Verdict:
             return Conclusion(is_broken=True)
         if self.interrupted:
             return Conclusion(undecided=["the validation was interrupted; let it end"])
+        if self.is_cut:
+            return Conclusion(undecided=[CUT])
         return Conclusion(idle=[*self._idle(), *self.idle_rows])
 
     def _idle(self) -> Iterator[str]:
@@ -182,11 +191,13 @@ def judge(
             if not trace.lines % TICK:
                 progress(trace.read(), trace.size)
         else:
-            watch.finish(reader.t)
+            # Events that meet a deadline at the time of the cut may be missing.
+            (watch.advance if trace.is_cut else watch.finish)(reader.t)
     except KeyboardInterrupt:
         verdict.interrupted = True
         verdict.notes.append(f"interrupted at line {trace.line:,}")
     verdict.lines = trace.lines
+    verdict.is_cut = trace.is_cut
     verdict.steps = reader.checker.steps
     verdict.counts = dict.fromkeys(verdict.broken, 1) | watch.counts
     verdict.coverage = watch.coverage
@@ -222,6 +233,8 @@ def _idle_rows(profile: Profile, fired: Mapping[str, Collection[Row]]) -> Iterat
 
 
 def _header_notes(trace: Trace | Traces, profile: Profile) -> Iterator[str]:
+    if trace.is_cut:
+        yield "the trace ends before its run does"
     if part := trace.header.get("part"):
         yield PARTIAL_NOTES[part]
     if trace.header.get("spec", profile.digest) != profile.digest:

@@ -6,7 +6,8 @@ Two scenarios differ in one value. What the cluster then does differs exactly if
 import math
 
 import pytest
-from support.fault_cases import event, failure, kinds_of, scenario_with
+from support import fault_cases
+from support.fault_cases import event, failure, kinds_of, of_type, scenario_with
 from support.generated_runs import run_sample
 from support.markers import in_ci, quick
 from support.real_runs import run_real
@@ -68,8 +69,10 @@ THREE_REQUESTS = [{"at_s": at_s, "input_tokens": 512, "output_tokens": 2} for at
 SETTINGS = {
     ("room_reuse", "for_s"): {"requests": THREE_REQUESTS},
     ("bootstrap_late", "amnesia"): {"fault": {"at_s": 2}},
-    ("write_late", "places"): {"fault": {"late_s": 0}},
-    ("write_late", "settle_s"): {"fault": {"late_s": 0}},
+    ("write_late", "late_s"): {"values": (3, 130)},
+    ("write_fail", "late_s"): {"values": (0, 130)},
+    ("write_partial", "late_s"): {"values": (0, 130)},
+    ("write_unsettled", "late_s"): {"values": (0, 130)},
     ("slow_link", "for_s"): {"fault": {"factor": 100_000}},
     ("write_unsettled", "confirmed"): {"topology": {"transport": "nixl"}},
     ("message_field", "field"): {"fault": {"value": ""}},
@@ -159,6 +162,94 @@ def test_a_key_changes_the_trace_exactly_if_the_simulator_applies_it(key):
     assert (one != other) == is_applied
 
 
+EXTREMES = {"factor": (0, 0.5, 1), "after_s": (0, 100), "late_s": (2,), "for_s": (0,)}
+"""Further values of some keys. Every other number is also tried at 0."""
+
+
+def longest_write_s(events):
+    posted_s = {each.write: each.t for each in of_type(trace.WritePosted, events)}
+    return max(each.t - posted_s[each.write] for each in of_type(trace.WriteSettled, events))
+
+
+def does_what_it_names(fault, events, usual):
+    """Judge by what the cluster did. ``usual`` is what it does without the fault."""
+    kind = table()[fault["kind"]]
+    values = kind.parameters | fault
+    target = fault["target"]
+    match kind.effect:
+        case "process_down" | "replace_process" | "drain":
+            starts = [each.t for each in of_type(trace.NodeStarted, events) if each.node == target]
+            return starts != [0]
+        case "strike_writes":
+            is_failed = event("WriteSettled", ok=False)(events)
+            is_late = longest_write_s(events) >= values["late_s"]
+            return is_late and (is_failed or (kind.name == "write_late" and values["late_s"] > 0))
+        case "abort_requests":
+            side = values["side"]
+            return failure("client_left" if side == "client" else f"{side}_abort")(events)
+        case "slow_rank" | "slow_link":
+            ttft_s = [
+                sum(r.ttft_s or 1e9 for r in of_type(trace.Resulted, e)) for e in (events, usual)
+            ]
+            return ttft_s[0] > ttft_s[1]
+        # An idle process shows no sign of these.
+        case "pause" | "sever" | "refuse_connections":
+            return values["for_s"] > 0
+        case "jump_clock":
+            return values["offset_s"] != 0
+    if kind.name == "scheduler_pause":
+        return values["for_s"] > 0
+    sign = fault_cases.SIGNS[kind.name]
+    depends_on_values = kind.name in ("message_field", "false_suspicion")
+    return events != usual if sign is fault_cases.late_answer or depends_on_values else sign(events)
+
+
+@pytest.mark.parametrize(
+    "key", quick(keys_of("run"), "write_fail.late_s", "write_late.late_s", "slow_rank.factor")
+)
+def test_a_fault_fires_only_if_it_does_what_it_names(key):
+    kind, parameter = key.split(".")
+    scenarios = pair_of(kind, parameter)
+    [fault, *beside] = scenarios[0]["fault"]
+    is_number = type(fault[parameter]) in (int, float)
+    for value in EXTREMES.get(parameter, (0,) if is_number else ()):
+        scenarios.append(scenarios[0] | {"fault": [fault | {parameter: value}, *beside]})
+    # A fault that never begins still selects the simulator's optional mechanisms.
+    dormant = fault | ({"for_s": 0} if kind == "late_start" else {"at_s": 1e6})
+    usual, _ = simulated(scenarios[0] | {"fault": [dormant, *beside]})
+    for scenario in scenarios:
+        events, has_fired = simulated(scenario)
+        assert not has_fired or does_what_it_names(scenario["fault"][0], events, usual), scenario[
+            "fault"
+        ][0]
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"kind": "connection_reset", "after_s": 5},  # The request is over by then.
+        {"kind": "preemption", "target": "D0"},  # Its answer is.
+        {"kind": "router_lag", "decode_s": 0, "cancel_s": 5},  # No leg is turned away.
+    ],
+    ids=lambda fault: fault["kind"],
+)
+def test_a_fault_whose_moment_never_comes_has_not_fired(fault):
+    scenario = scenario_with(fault["kind"])
+    scenario["fault"][0] |= fault
+    for request in scenario["workload"]["requests"]:
+        request["output_tokens"] = 1
+    assert run_sample(scenario).conclusion.verdict == "inconclusive"
+
+
+@pytest.mark.parametrize("check", [sim.run, sim.explore])
+def test_a_fault_whose_values_rule_it_out_says_so(check):
+    scenario = scenario_with("write_late")
+    scenario["fault"][0]["late_s"] = 0
+    scenario["workload"]["requests"].pop()
+    with pytest.warns(UncheckedWarning, match="write_late on P0 needs late_s above 0"):
+        assert len(check(scenario).conclusion.missing) == 1
+
+
 @pytest.mark.parametrize(
     "key", quick(keys_of("explore"), "bootstrap_crash.amnesia", "pp_abort.after_s")
 )
@@ -185,7 +276,6 @@ STEPS = {
     "client_abort.side": ("prefill gives up", "decode gives up"),
     "pp_abort.stage": ("a stage of P0/pp0", "a stage of P0/pp1"),
     "partition.peer": ("P0 and D0 are cut off", "B0 answers P0 with an error"),
-    "write_fail.late_s": ("a write of P0 fails", "a write of P0 stands still"),
     "write_unsettled.confirmed": ("a write of P0 fails:", "a write of P0 fails unconfirmed"),
     "clock_offset.offset_s": ("the clock of P0 is set back", "a deadline of P0 passes early"),
 }
@@ -205,7 +295,6 @@ def test_the_explorer_takes_the_step_of_the_given_value(key):
 SIGNS = {
     "client_abort.side": (failure("prefill_abort"), failure("decode_abort")),
     "rank_crash.target": (event("NodeStopped", node="P0"), event("NodeStopped", node="P1")),
-    "write_fail.late_s": (event("WriteSettled", ok=False), event("Resulted", rid="r0", ok=True)),
 }
 
 
@@ -215,6 +304,16 @@ def test_real_processes_show_the_sign_of_the_given_value(key):
     for scenario, wanted in zip(pair_of(*key.split(".")), SIGNS[key], strict=True):
         _, events = run_real(scenario | {"timing": {"hostile_s": 12, "probes": 1, "real_speed": 4}})
         assert [sign for sign in SIGNS[key] if sign(events)] == [wanted]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_late_write_of_real_processes_still_fails():
+    scenario = scenario_with("write_fail")
+    scenario["fault"][0]["late_s"] = 3
+    _, events = run_real(scenario)
+    assert failure("transfer_error")(events)
+    assert longest_write_s(events) >= 3
 
 
 def test_an_ignored_parameter_gets_a_warning():

@@ -36,8 +36,8 @@ class Strike(msgspec.Struct, frozen=True, kw_only=True):
     """A fault that delays or fails ``share`` of the writes of ``target``.
 
     * fault: its id.
-    * late_s: if it is not 0, the write starts this much later, and succeeds.
-    * places: otherwise the write fails, and only this share of its ranges arrives.
+    * late_s: the write starts this much later.
+    * fails: it then fails, and only the share ``places`` of its ranges arrives.
     * settle_s: the time until such a write has settled.
     """
 
@@ -45,6 +45,7 @@ class Strike(msgspec.Struct, frozen=True, kw_only=True):
     target: str = ""
     share: float = 1.0
     late_s: float
+    fails: bool = True
     places: float
     settle_s: float
 
@@ -103,6 +104,7 @@ class Faults:
                 target=rename(strike.target),
                 share=strike.share,
                 late_s=strike.fault.parameters["late_s"],
+                fails=strike.fault.fails_writes,
                 places=strike.fault.parameters["places"],
                 settle_s=strike.fault.parameters["settle_s"],
             )
@@ -333,11 +335,12 @@ class FaultyTransport:
         if strike is None:
             self._host.after(slowdown_s, self._post_inner, handle, peer, copies, tag)
             return handle
-        if strike is not SEVERED:
+        delay_s = slowdown_s + strike.late_s
+        if not strike.fails:
             self._faults.report_hit("strike_writes", strike.fault)
-        if strike.late_s:
-            delay_s = slowdown_s + strike.late_s
             self._host.after(delay_s, self._post_inner, handle, peer, copies, tag)
+        elif strike.late_s:
+            self._host.after(delay_s, self._fail, handle, strike, peer, copies, tag)
         else:
             self._fail(handle, strike, peer, copies, tag)
         return handle
@@ -361,7 +364,12 @@ class FaultyTransport:
 
     def _fail(self, handle: int, strike: Strike, peer: Any, copies: Copies, tag: Tag) -> None:
         """Fail a write at once. Its first ranges still arrive later, before it settles."""
+        if handle not in self._inner_handles:
+            return  # It was forgotten while it was late.
+        if strike is not SEVERED:
+            self._faults.report_hit("strike_writes", strike.fault)
         self._failed.add(handle)
+        self._host.writes.wake()
         placed = int(len(copies.nbytes) * strike.places)
         if placed:
             part = Copies(*(column[:placed] for column in copies))

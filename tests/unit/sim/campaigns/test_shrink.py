@@ -405,7 +405,7 @@ def test_the_written_scenario_replays_as_it_expects(tell: Any) -> None:
     assert path.read_text().startswith(
         "# Written by `kvpoll shrink`, from\n#   kvpoll run sglang-24772 --profile"
     )
-    assert "\nformat = 5\n" in path.read_text(), (
+    assert "\nformat = 6\n" in path.read_text(), (
         "without it the file is read as one of an earlier release"
     )
     status, out, _ = tell(*shlex.split(lines[-1])[1:])

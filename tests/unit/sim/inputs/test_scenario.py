@@ -223,7 +223,7 @@ ON_THE_LINE = [
     ("peer", 'peer = "D0"', 'peer = "D1"', "", "unknown node 'D1' (did you mean 'P1'?)"),
     ("event", '"Answered"', '"Answred"', "", "unknown trace event 'Answred' (did you mean 'Answered'?); `kvpoll list events` shows all"),
     ("event type", '"Answered"', "2", "", "unknown trace event 2 (valid: Addressed, Admitted, Answered, "
-     "Assigned, Called, CollectiveEntered, Committed, Computed, Decided, Delivered, FaultBegan, FaultEnded, ...); `kvpoll list events` shows all"),
+     "Assigned, Called, CollectiveEntered, Committed, Computed, Decided, Delivered, Ended, FaultBegan, ...); `kvpoll list events` shows all"),
     ("event field", "status = 200", "state = 200", "", "unknown field 'state' (did you mean 'status'?)"),
     ("trigger type", 'trigger = { event = "Answered", node = "D0*", status = 200 }', 'trigger = "Answered"', "",
      "`trigger` must be a table, got 'Answered'"),

@@ -110,7 +110,7 @@ def test_a_trace_holds_all_that_was_judged(name: str) -> None:
     assert {name: (v.t, v.node, v.pair) for name, v in again.first.items()} == {
         name: (v.t, v.node, v.pair) for name, v in outcome.violations.items()
     }
-    assert header["kvpoll_trace"] == 1
+    assert header["kvpoll_trace"] == 6
     assert (header["scenario"], header["seed"], header["repeat"]) == (name, 0, "kvpoll run it")
 
 
