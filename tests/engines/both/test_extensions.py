@@ -3,8 +3,10 @@
 The tests of weight updates serve with that option.
 """
 
+import os
 import re
 import shutil
+import sys
 from importlib.util import find_spec
 
 import pytest
@@ -72,15 +74,19 @@ def test_one_error_names_each_extension_and_the_setting(unloadable, tmp_path):
     assert [flag for flag in FLAGS if flag in error] == list(FLAGS)
 
 
-def test_an_unknown_plugin_is_refused_with_a_value_that_leaves_it_out(
-    model, unloadable, tmp_path, monkeypatch
-):
+@pytest.fixture
+def unknown_plugin(tmp_path, monkeypatch):
+    """Install the plugin "mine", and return the folder that has it."""
     installed = tmp_path / "site" / "mine-1.0.dist-info"
     installed.mkdir(parents=True)
     (installed / "METADATA").write_text("Name: mine\nVersion: 1.0\n")
     (installed / "entry_points.txt").write_text(f"[{GROUP}]\nmine = os:getpid\n")
     monkeypatch.syspath_prepend(installed.parent)
+    return installed.parent
 
+
+@pytest.mark.usefixtures("unknown_plugin")
+def test_an_unknown_plugin_is_refused_with_a_value_that_leaves_it_out(model, unloadable, tmp_path):
     error = refusal(decode(unloadable, tmp_path))
     assert "(the plugin mine)" in error
     chosen = dict(re.findall(rf"set ({VARIABLE})=(\S+)", error))
@@ -89,6 +95,18 @@ def test_an_unknown_plugin_is_refused_with_a_value_that_leaves_it_out(
 
 
 if IS_VLLM:
+
+    def test_a_spawned_worker_refuses_a_plugin_although_the_variable_leaves_kvpoll_out(
+        unloadable, unknown_plugin
+    ):
+        variables = {
+            VARIABLE: "mine",
+            "VLLM_WORKER_MULTIPROC_METHOD": "spawn",
+            "PYTHONPATH": os.pathsep.join([str(unknown_plugin), *sys.path]),
+        }
+        command = processes.python("-m", "engines.vllm.support.function_rpc", unloadable)
+        ended = processes.run(command, variables=variables, limit_s=2 * START_S, status=1)
+        assert f"set {VARIABLE}=kvpoll on this server" in ended.stdout + ended.stderr
 
     def send_functions(model, skipped, **variables):
         command = processes.python("-m", "engines.vllm.support.function_rpc", model, *skipped)

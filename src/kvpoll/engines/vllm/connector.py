@@ -112,8 +112,7 @@ if TYPE_CHECKING:
 
 dynamo.register("KvpollConnector")
 health.patch_routes()
-# Workers that are forked from this process inherit the plugin, even if VLLM_PLUGINS leaves it out.
-plugin.register()
+plugin.register_in_every_process()
 refusals.patch_api()
 balancing.patch_balancer()
 

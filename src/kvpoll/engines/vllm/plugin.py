@@ -48,6 +48,18 @@ def register() -> None:
             watcher.install()
 
 
+def register_in_every_process() -> None:
+    """Register here, and in the processes that this one starts, whatever ``VLLM_PLUGINS`` lists.
+
+    vLLM imports the connector when it checks its configuration, before it starts any worker. A
+    worker that is spawned, or started by Ray, inherits only the environment.
+    """
+    register()
+    loader = plugins.of_vllm()
+    if loader.listed is not None and "kvpoll" not in loader.listed:
+        os.environ[loader.variable] = ",".join(filter(None, [*loader.listed, "kvpoll"]))
+
+
 def _init_device(
     call: Callable[..., object], wrapper: WorkerWrapperBase, *args: object, **kwargs: object
 ) -> object:
