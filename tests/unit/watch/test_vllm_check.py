@@ -209,8 +209,9 @@ def test_two_prompts_in_one_lease_are_both_wrong():
         (0, 0, 1200, {"is_asked": False}, recording.LOAD_NOT_ASKED),
         (800, 0, 400, {"is_asked": False}, recording.LOAD_NOT_ASKED),
         (0, 0, 10, {"is_asked": False}, recording.LOAD_NOT_ASKED),
-        (0, 0, 1200, {"skips_cache": True}, recording.PROMPT_LOGPROBS),
+        (0, 0, 1200, {"prompt_logprobs": 0}, recording.PROMPT_LOGPROBS),
         (0, 0, 63, {}, recording.BELOW_THRESHOLD),
+        (0, 0, 1200, {"leased": 63}, recording.BELOW_THRESHOLD),
         (0, 0, 64, {}, recording.LOAD_SKIPPED),
     ],
 )
@@ -222,14 +223,17 @@ def test_a_request_without_a_read_needed_no_kv_only_if_decode_had_it(
         request_id="r",
         kv_transfer_params={
             "remote_block_ids": [1],
+            "remote_num_tokens": more.get("leased"),
             "do_remote_prefill": more.get("is_asked", True),
         },
         abort_immediately=False,
-        skip_reading_prefix_cache=more.get("skips_cache", False),
+        sampling_params=Record(
+            skip_reading_prefix_cache=False, prompt_logprobs=more.get("prompt_logprobs")
+        ),
         prefill_stats=Record(
             num_cached_tokens=cached,
             num_external_cached_tokens=supplied,
-            num_computed_tokens=computed,
+            num_prompt_tokens=cached + computed,
         ),
     )
     decode.connector.on_new_request(request)

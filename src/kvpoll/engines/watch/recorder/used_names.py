@@ -109,7 +109,7 @@ VLLM: Final = Internals(
             Mention(
                 _NIXL,
                 "do_remote_decode do_remote_prefill remote_block_ids remote_blocks_expiry_time "
-                "remote_engine_id remote_request_id",
+                "remote_engine_id remote_num_tokens remote_request_id",
             ),
         ],
     },

@@ -275,7 +275,9 @@ class Watcher:
         """Return why a request has got its blocks without a read."""
         request = load.request
         stats = request.prefill_stats
-        computed = stats.num_computed_tokens
+        # The lease of a conversation's last turn holds only the beginning of the prompt.
+        leased = request.kv_transfer_params.get("remote_num_tokens") or stats.num_prompt_tokens
+        computed = min(leased, stats.num_prompt_tokens) - stats.num_cached_tokens
         supplied = stats.num_external_cached_tokens
         # Even after a full hit, decode computes the last block.
         if stats.num_cached_tokens and computed <= max(self._scheduler.block_size, supplied):
@@ -284,7 +286,8 @@ class Watcher:
             return recording.OTHER_CONNECTOR
         if not load.is_asked:
             return recording.LOAD_NOT_ASKED
-        if request.skip_reading_prefix_cache:
+        params = request.sampling_params
+        if params and (params.skip_reading_prefix_cache or params.prompt_logprobs is not None):
             return recording.PROMPT_LOGPROBS
         if computed < self._observed.kv_recompute_threshold:
             return recording.BELOW_THRESHOLD
