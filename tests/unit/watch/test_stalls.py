@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 from support.played import SglangPlay, VllmPlay
-from support.recordings import VllmStory, checked
+from support.recordings import Recorded, VllmStory, checked
 
 from kvpoll.engines.watch import recording
+from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
 from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 TIMEOUT = "Request 2 timed out after 30.0s in KVPoll.WaitingForInput"
@@ -97,6 +98,32 @@ def test_the_engines_timeouts_belong_to_the_outage_that_their_waits_began(tmp_pa
     play.requests(5.0, 1.0, 6, play.request, "transfer", 30, end=TIMEOUT)
     report = play.report(50)
     assert (outages(report), report.requests["failed"]) == ([("transfer-stalled", 6, True)], 6)
+
+
+def test_one_stalled_dp_rank_is_an_outage_while_another_serves(tmp_path):
+    play = VllmPlay(tmp_path)
+    play.story.decodes = play.ranks[1:] = [
+        Recorded(
+            tmp_path, "decode", VllmEvents(f"d{dp}"), pulls=True, server="d", position=f"dp{dp}"
+        )
+        for dp in range(2)
+    ]
+    play.requests(1.0, 1.0, 40, play.request)
+    play.requests(5.0, 5.0, 6, play.request, "transfer", 5, decode=1)
+    assert outages(play.report(45)) == [("transfer-stalled", 6, True)]
+
+
+def test_a_gap_in_prefills_recording_is_no_outage(tmp_path):
+    def lose_events():
+        while True:
+            play.prefill.at(play.t).gap()
+            yield 1.0
+
+    play = warmed(SglangPlay, tmp_path)
+    play.add(4.0, lose_events())
+    play.requests(5.0, 5.0, 6, play.request, "admission", 5)
+    report = play.report(45)
+    assert (report.verdict, report.outages) == ("inconclusive", [])
 
 
 def test_two_stuck_reads_that_keep_all_blocks_are_an_outage(tmp_path):
