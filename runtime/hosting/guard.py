@@ -116,7 +116,7 @@ class Guard:
 
         mapper = reads.mapped_by(features)
         can_offer = self._reader is not None
-        reason_to_read = self._reason_to_read(reads, is_sliced) or reads.writer_hazard(features)
+        reason_to_read = self._reason_to_read(reads, features, is_sliced)
         path = Path(
             may_be_mapped=mapper is not None,
             can_offer=can_offer,
@@ -130,13 +130,17 @@ class Guard:
             reason = "the bytes pass through a NIC"
         return DataPath(protection=protection(self.kind, path), reason=reason, path=path)
 
-    def _reason_to_read(self, reads: ReadPath, is_sliced: bool) -> str | None:
+    def _reason_to_read(
+        self, reads: ReadPath, features: Sequence[str], is_sliced: bool
+    ) -> str | None:
         """Return why decode should read even from a writer that it could fence, or None."""
         if reads.always_reads:
             return "the option reads is set"
         if is_sliced and reads.has_gpu_memory:
             return "prefill has a larger TP size"
-        return self._can.write_hazard()
+        if hazard := self._can.write_hazard() or reads.writer_hazard(features):
+            return hazard
+        return "the pages are short" if reads.gains_by_packing(features) else None
 
     def refuse(self, own: Incarnation) -> bool:
         """Take no more bytes or offers for a room. Returns True if no further byte can land."""

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.pools.plan import has_short_pages
 from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
 from kvpoll.runtime.transports import allocate, checked, make
 from kvpoll.runtime.transports.agents import nics
@@ -72,13 +73,15 @@ def open_memory(
             "%s: this KV memory cannot be shared, so it is written over tcp in place of shm", node
         )
         kind = "tcp"
-        options = memory.listens
+        options = {**memory.listens, **options}
     try:
         with ExitStack() as undo:
             transport: Transport
             if writes and isinstance(kind, str) and kind in FOLLOWED:
                 # Any decode may have fallen back as above, so prefill must be able to do both.
-                transport = ShmOrTcpWriter(str(kind), node, epoch, wake)
+                transport = ShmOrTcpWriter(
+                    str(kind), node, epoch, wake, options.get("copy_kernel", False)
+                )
             else:
                 transport = make(kind, node, epoch, wake, on_death, **options)
             undo.callback(transport.close)
@@ -133,5 +136,7 @@ def _register(
         bytes_of(regions[-1])[:] = np.frombuffer(PROBE, np.uint8)
     if can.agents is not None:
         can.agents.is_written_to = not writes
+    if can.reads is not None:
+        can.reads.has_short_pages = not writes and has_short_pages(pool.layout)
     transport.register(regions)
     return Opened(transport=transport, pool=pool, mirrored=mirrored, probe_at=probe_at)

@@ -419,8 +419,6 @@ class Writes:
         reach: Reach = destination.memory
         copier = self._copier(reach.layout)
         plan: Any = copier.copies if self.can.plans == "listed" else copier.plan
-        if self.can.plans == "grids":
-            plan = partial(plan, may_list=False)
         peer = self.transport.connect(reach.descriptor, reach.node, reach.epoch)
         if row_write is None or destination.row is None:
             return peer, plan(pages, targets)

@@ -47,6 +47,7 @@ class Status(NamedTuple):
     lost_rows: int = 0
     paths: Mapping[str, PathTaken] = {}
     failing_peers: Mapping[str, Streak] = {}
+    gpu_copies: str | None = None
 
 
 def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
@@ -107,6 +108,7 @@ def completed(status: Status, host: Host) -> Status:
         peer_versions=versions,
         obstacles=obstacles,
         paths=host.capabilities.paths(),
+        gpu_copies=host.capabilities.gpu_copies(),
     )
 
 
@@ -197,6 +199,8 @@ class Health(TypedDict):
     """The release of each peer; None until it has reported one."""
     paths: dict[str, PathTaken]
     """On decode with NIXL or Mooncake, how KV has arrived from each prefill rank, and why."""
+    gpu_copies: str | None
+    """What gathers and scatters GPU memory: "kernel" or "strided". None for host memory."""
     uncompared_weights: dict[str, int]
     """On decode, by part of the weights: how many transfers were refused because it could not be
     compared.
@@ -236,6 +240,7 @@ def report(status: Status, uncompared: dict[str, int] | None = None) -> Health:
         "version": RELEASE,
         "peer_versions": dict(status.peer_versions),
         "paths": dict(status.paths),
+        "gpu_copies": status.gpu_copies,
         "uncompared_weights": dict(uncompared or {}),
         "failing_peers": [
             {"engine": engine, "failures": streak.failures, "cause": streak.cause}

@@ -1,7 +1,6 @@
 """Plans the copies for a set of pages: which bytes of a prefill rank go where on a decode rank.
 
-A plan for a few pages lists its ranges, computed by a plain loop to avoid numpy's overhead. A
-longer one is compact (``transports/plans/compact.py``): it costs a few milliseconds per 100,000
+A plan is a few grids (``transports/plans/compact.py``). It costs a few milliseconds per 100,000
 pages, whatever the number of layers.
 """
 
@@ -23,19 +22,17 @@ from kvpoll.runtime.pools.page_list import BATCH_PAGES, NO_PAGE
 from kvpoll.runtime.pools.share import Pieces, Share, segment_shares, share
 from kvpoll.runtime.transports.interface import Copies, Offsets
 from kvpoll.runtime.transports.plans.compact import CompactCopies, Grid, Lattice
+from kvpoll.runtime.transports.plans.parts import TINY_BYTES
 from kvpoll.runtime.transports.plans.ranges import Integers
 from kvpoll.spec.source import BadInput
 
 Pages = Sequence[int] | NDArray[np.integer]
 
-FEW_RANGES: Final = 64
-"""Most ranges for which a loop is faster than numpy."""
-
 FEW_PAGES: Final = 512
 """Most pages to check without numpy, which has a high fixed cost and releases the GIL to sort."""
 
-LISTED_RANGES: Final = 2048
-"""Most ranges to list one by one. shm can place such a write without waking a thread."""
+MANY_PAGES: Final = 1024
+"""Fewest pages of a pool in which a chunk can have many pieces."""
 
 
 class Copier:
@@ -51,6 +48,7 @@ class Copier:
         self.source = source
         self.target = target
         self.row_bytes = min(source.row_bytes, target.row_bytes)
+        self._row_lengths = np.array([self.row_bytes])
         # Each copier comes with the first page number of its group on both sides.
         self._copiers = [
             (source_first, target_first, _GroupCopier(ours, theirs, pieces, position))
@@ -78,47 +76,20 @@ class Copier:
         Raises BadInput when a page or row is outside its pool, a target page is named twice, or the
         two lists have different lengths.
         """
-        found = self.plan(source_pages, target_pages, rows)
-        return found.expanded() if isinstance(found, CompactCopies) else found
+        return self.plan(source_pages, target_pages, rows).expanded()
 
     def plan(
-        self,
-        source_pages: Pages,
-        target_pages: Pages,
-        rows: tuple[int, int] | None = None,
-        may_list: bool = True,
-    ) -> Copies | CompactCopies:
-        """Return the same ranges as ``copies``, but in compact form if they are many.
-
-        may_list: list up to ``LISTED_RANGES``. Otherwise at most ``FEW_RANGES`` are listed.
-        """
+        self, source_pages: Pages, target_pages: Pages, rows: tuple[int, int] | None = None
+    ) -> CompactCopies:
+        """Return the same ranges as ``copies``, as grids."""
         if len(target_pages) == 1 and target_pages[0] == NO_PAGE:
             source_pages = target_pages = ()
-        row_source = []
-        row_target = []
-        row_bytes = []
-        if rows is not None:
-            row_source = [self.source.row_offset(rows[0])]
-            row_target = [self.target.row_offset(rows[1])]
-            row_bytes = [self.row_bytes]
-
-        copier = self._only_copier
-        if copier is not None and 0 < len(source_pages) * copier.ranges_per_page <= FEW_RANGES:
-            sources, targets = copier.listed_starts(source_pages, target_pages)
-            return Copies(
-                source=np.array(sources + row_source, np.int64),
-                target=np.array(targets + row_target, np.int64),
-                nbytes=np.array([copier.nbytes] * len(sources) + row_bytes, np.int64),
-            )
-
-        row = Copies(
-            source=np.array(row_source, np.int64),
-            target=np.array(row_target, np.int64),
-            nbytes=np.array(row_bytes, np.int64),
-        )
-        compact = CompactCopies(grids=self._grids(source_pages, target_pages), rest=row)
-        is_short = may_list and sum(grid.ranges for grid in compact.grids) <= LISTED_RANGES
-        return compact.expanded() if is_short else compact
+        grids = self._grids(source_pages, target_pages)
+        if rows is None:
+            return CompactCopies(grids)
+        source = np.array([self.source.row_offset(rows[0])])
+        target = np.array([self.target.row_offset(rows[1])])
+        return CompactCopies(grids, Copies(source, target, self._row_lengths))
 
     def _grids(self, source_pages: Pages, target_pages: Pages) -> list[Grid]:
         """Return one grid for each copier whose group has pages here."""
@@ -164,12 +135,6 @@ class _GroupCopier:
         self._theirs = Lattice(
             _plane_starts(target, layers), no_pages, target.page_stride, pieces.target
         )
-        self.ranges_per_page = len(self._ours.planes) * len(pieces.source)
-
-        # Where the ranges of page 0 begin, if they are few enough for ``listed_starts``.
-        page_0 = np.zeros(1, np.int64) if self.ranges_per_page <= FEW_RANGES else no_pages
-        self._source_starts = self._ours._replace(pages=page_0).starts().tolist()
-        self._target_starts = self._theirs._replace(pages=page_0).starts().tolist()
 
     def grid(self, source_pages: Integers, target_pages: Integers) -> Grid:
         """Return the grid of pages that are known to be inside their pools. Raises BadInput."""
@@ -203,18 +168,6 @@ class _GroupCopier:
             nbytes=self.nbytes,
         )
 
-    def listed_starts(
-        self, source_pages: Pages, target_pages: Pages
-    ) -> tuple[list[int], list[int]]:
-        """Return where the ranges of a few pages begin on both sides. Raises BadInput."""
-        sources, targets = self._checked(source_pages, target_pages)
-        source_stride = self._ours.stride
-        target_stride = self._theirs.stride
-        return (
-            [page * source_stride + start for start in self._source_starts for page in sources],
-            [page * target_stride + start for start in self._target_starts for page in targets],
-        )
-
     def _checked(self, source_pages: Pages, target_pages: Pages) -> tuple[list[int], list[int]]:
         sources = _checked_list("prefill", source_pages, self.source.pages)
         targets = _checked_list("decode", target_pages, self.target.pages)
@@ -243,6 +196,12 @@ def is_finely_sliced(target: Layout, source_tp: int) -> bool:
     if source_tp <= target.tp_size:
         return False
     return any(group.order == "NHD" and group.local_heads > 1 for _, group in target.groups)
+
+
+def has_short_pages(target: Layout) -> bool:
+    """Return whether scattered pages of this pool are many pieces, each too short for a NIC."""
+    groups = (group for _, group in target.groups)
+    return any(group.page_bytes < TINY_BYTES and group.pages >= MANY_PAGES for group in groups)
 
 
 def _check_pairs(sources: int, targets: int, twice: list[int]) -> None:

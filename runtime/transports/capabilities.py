@@ -85,10 +85,12 @@ class ReadPath(Protocol):
     """Prefill can offer its pages, and decode can read them (``reading/paths.py``).
 
     always_reads: the user has asked for reads from every prefill.
+    has_short_pages: set on decode before ``register``, if a chunk can have many short pieces.
     on_leftovers: called with a generation that keeps state of a lost peer.
     """
 
     always_reads: bool
+    has_short_pages: bool
     on_leftovers: Callable[[int], None]
 
     @property
@@ -109,6 +111,9 @@ class ReadPath(Protocol):
     def writer_hazard(self, features: Sequence[str]) -> str | None:
         """Why the writes of a prefill rank with these features could crash decode, or None."""
 
+    def gains_by_packing(self, features: Sequence[str]) -> bool:
+        """Whether a prefill rank with these features would spare the library many short pieces."""
+
     def invite_offers(self, node: OwnName, incarnation: Incarnation, generation: int) -> bytes:
         """The descriptor with which ``node`` offers its pages to a room."""
 
@@ -120,8 +125,8 @@ class ReadPath(Protocol):
 class Capabilities:
     """The optional parts of a transport.
 
-    * plans: what ``post`` takes. "listed": ``Copies``. "compact": also ``CompactCopies``. "grids":
-      it prefers those.
+    * plans: what ``post`` takes. "listed": ``Copies``. "compact" or "grids": also
+      ``CompactCopies``.
     * needs_shared_memory: decode's regions must come from the class's static method
       ``allocate(nbytes)``.
     * takes_test_pattern: prefill may register a further host region, for ``kvpoll doctor --peer``.
@@ -134,6 +139,7 @@ class Capabilities:
     * obstacle: what keeps the transport from moving bytes for any peer, or None.
     * discards, paths: the writes that decode did not place, by reason; and the path from each
       prefill rank.
+    * gpu_copies: what gathers and scatters its GPU memory: "kernel" or "strided".
     * write_hazard: why writes could crash decode or reach its successor, or None. Decode then asks
       for offers, or for the bytes, instead.
     """
@@ -148,6 +154,7 @@ class Capabilities:
     obstacle: Callable[[], str | None] = lambda: None
     discards: Callable[[], Mapping[str, int]] = dict
     paths: Callable[[], dict[str, PathTaken]] = dict
+    gpu_copies: Callable[[], str | None] = lambda: None
     fence: Fence | None = None
     agents: Agents | None = None
     reads: ReadPath | None = None

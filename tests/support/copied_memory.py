@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -10,7 +9,7 @@ import numpy as np
 from hypothesis import strategies as st
 
 from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.plans.ranges import Plan, Space
+from kvpoll.runtime.transports.plans.ranges import Space
 
 SIZES = (4096, 1024, 3000)
 WHOLE = sum(SIZES)
@@ -102,10 +101,3 @@ def disjoint_copies(draw: st.DrawFn) -> Copies:
 
 def _region_at(starts: list[int], offset: int) -> int:
     return int(np.searchsorted(starts, offset, side="right")) - 1
-
-
-def copy_by_memmove(ranges: Plan) -> None:
-    """Carry out a plan whose addresses are in host memory."""
-    columns = (ranges.source.tolist(), ranges.target.tolist(), ranges.nbytes.tolist())
-    for source, target, nbytes in zip(*columns, strict=True):
-        ctypes.memmove(target, source, nbytes)

@@ -19,7 +19,8 @@ from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Death, Region, Tag, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
-from kvpoll.runtime.transports.plans.ranges import Plan, Space, plan_of
+from kvpoll.runtime.transports.plans.plan import Plan, planned
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.writing.descriptors import Body, Sizes
 from kvpoll.runtime.transports.writing.posting import Write
 from kvpoll.runtime.transports.writing.posting_transport import PostingTransport
@@ -316,10 +317,7 @@ class MemoryTransport(PostingTransport[Any]):
         """No-op: there is no thread to end."""
 
     def _plan(self, copies: Copies | CompactCopies, peer: Peer) -> Plan:
-        """Check the ranges without merging them, so that a test can act between any two."""
-        if isinstance(copies, CompactCopies):
-            copies = copies.expanded()
-        return plan_of(copies, self.space, peer.space, merged=False)
+        return planned(copies, self.space, peer.space)
 
     def _start(self, peer: Peer, tag: Tag, plan: Any) -> int:
         """Queue the write; it moves with the fabric's steps."""
@@ -347,7 +345,8 @@ class MemoryTransport(PostingTransport[Any]):
         if incarnation in self._invited and node not in self._invited[incarnation]:
             return False
         allows = self._allows.get(incarnation)
-        return allows is None or allows(plan.target, plan.nbytes)
+        _, target, nbytes = CompactCopies(plan.grids).expanded()
+        return allows is None or allows(target, nbytes)
 
     def revoke(self, incarnation: Incarnation) -> bool:
         """Withdraw an incarnation's pages. That fences only if the owner places the bytes."""
@@ -367,11 +366,13 @@ class MemoryTransport(PostingTransport[Any]):
 
 def _rows(plan: Plan, owner: Space) -> Iterator[tuple[int, int, int, int]]:
     """(source address, owner's region, offset within that region, bytes) of each range."""
-    begin = plan.target - owner.starts[plan.target_region]
+    # They are not joined, so that a test can act between any two.
+    source, target, nbytes = CompactCopies(plan.grids).expanded()
+    regions = owner.locate(target).regions
     return zip(
-        plan.source.tolist(),
-        plan.target_region.tolist(),
-        begin.tolist(),
-        plan.nbytes.tolist(),
+        plan.source.locate(source).addresses.tolist(),
+        regions.tolist(),
+        (target - owner.starts[regions]).tolist(),
+        nbytes.tolist(),
         strict=True,
     )

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from kvpoll.runtime.transports.interface import Copies, Death, Tag, Wake
-from kvpoll.runtime.transports.plans.ranges import Plan, cut
+from kvpoll.runtime.transports.plans.plan import Plan
 from kvpoll.runtime.transports.shm import transport as shm
 from kvpoll.runtime.transports.shm.writer import PIECE_RANGES, ShmPeer
 from kvpoll.runtime.transports.tcp import transport as tcp
+from kvpoll.runtime.transports.tcp.wire import RANGES_MAX
 from kvpoll.runtime.transports.writing.descriptors import Hello
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -41,7 +42,7 @@ class SlowShm(shm.ShmTransport):
         peer = SlowShmPeer(body, self.space, self.writes, self.node, self.epoch)
         piece_bytes = max(1, int(self._bytes_per_s / 20))
         peer.bytes_per_s = self._bytes_per_s
-        peer._cut = lambda plan: cut(plan, PIECE_RANGES, piece_bytes)
+        peer._cut = lambda plan: plan.windows(piece_bytes, PIECE_RANGES)
         return peer
 
 
@@ -51,7 +52,7 @@ class SlowTcpPeer(tcp.TcpPeer):
     bytes_per_s = next_s = 0.0
 
     def frames(self, plan: Plan) -> Iterator[Plan]:
-        return cut(plan, tcp.RANGES_MAX, 4 << 20)
+        return plan.windows(4 << 20, RANGES_MAX)
 
     def frame(self, part: Plan, room: Incarnation, number: int) -> list[Any]:
         time.sleep(max(0.0, self.next_s - time.monotonic()))

@@ -13,12 +13,11 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, Protocol
-
-import numpy as np
-from numpy.typing import NDArray
 
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
@@ -28,11 +27,10 @@ from kvpoll.runtime.transports.agents.renewal import Renewal
 from kvpoll.runtime.transports.capabilities import Liveness
 from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce, Bounces
 from kvpoll.runtime.transports.interface import Region, Tag, one_line
-from kvpoll.runtime.transports.plans.compact import Staging
-from kvpoll.runtime.transports.plans.page_parts import Memory, page_parts
+from kvpoll.runtime.transports.plans.compact import Grid
 from kvpoll.runtime.transports.plans.parts import Cutter, Part
-from kvpoll.runtime.transports.plans.ranges import Planned, Space
-from kvpoll.runtime.transports.plans.whole import WholePlan
+from kvpoll.runtime.transports.plans.plan import Plan
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
 from kvpoll.spec.trace import engine_of
@@ -81,7 +79,6 @@ class AgentSource(Protocol):
 
     name: str
     space: Space
-    on_device: NDArray[np.bool_]
     depth: int
     part_ranges: int
     part_bytes: int
@@ -144,12 +141,6 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         self.generation = body.generation
         self._reader = reader
         self.on_progress: Callable[[], None] = lambda: None
-        # Which of the peer's regions are on a GPU. Mooncake does not need to know, so its
-        # descriptor lacks these fields.
-        self._on_device = np.full(len(body.regions), getattr(body, "kind", "host") == "cuda")
-        self._on_device &= ~np.isin(np.arange(len(body.regions)), getattr(body, "on_host", ()))
-        self._own_memory = Memory(transport.space, transport.on_device)
-        self._peer_memory = Memory(self.space, self._on_device)
         self._cut = self._parts_of
         self._growth = 1  # The factor by which parts may exceed the transport's limits.
         self._peer_engine = (engine_of(body.node), body.epoch)
@@ -214,31 +205,17 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
 
     # -- the size of parts
 
-    def _parts_of(self, plan: Planned) -> Iterator[Part]:
+    def _parts_of(self, plan: Plan) -> Iterator[Part]:
         transport = self.transport
-        ranges_max = transport.part_ranges * self._growth
-        bytes_max = transport.part_bytes * self._growth
-        parts = None
-        if isinstance(plan, WholePlan):
-            parts = page_parts(plan, self._own_memory, self._peer_memory, ranges_max, bytes_max)
-        if parts is None:
-            cutter = Cutter(
-                own=transport.on_device,
-                theirs=self._on_device,
-                is_read=self._reader is not None,
-                can_stage=transport.bounces is not None,
-                ranges_max=ranges_max,
-                bytes_max=bytes_max,
-            )
-            return cutter.parts(plan)
-        if transport.mixes_memory and len(parts) > 1:
-            last = parts[-1]
-            is_single_range = len(last.nbytes) == len(last.own.rows) == 1
-            if is_single_range:
-                # This is usually the aux row, which would otherwise cost a round trip of its own.
-                del parts[-1]
-                parts[-1] = parts[-1]._replace(rider=last)
-        return iter(parts)
+        cutter = Cutter(
+            own=transport.space,
+            theirs=self.space,
+            is_read=self._reader is not None,
+            can_stage=transport.bounces is not None,
+            ranges_max=transport.part_ranges * self._growth,
+            bytes_max=transport.part_bytes * self._growth,
+        )
+        return _with_rider(cutter.parts(plan)) if transport.mixes_memory else cutter.parts(plan)
 
     def _adapt_part_size(self, part: Part, took_s: float) -> None:
         """Fit the parts of later writes to the speed of this part."""
@@ -446,7 +423,7 @@ class AgentPeer(LibraryPeer[Part, Ticket]):
         address, region_bytes = self.body.regions[0]
         return Part.single(
             own=(scratch.address, scratch.kind == "cuda"),
-            theirs=(address, bool(self._on_device[0])),
+            theirs=(address, bool(self.space.on_device[0])),
             nbytes=min(region_bytes, SCRATCH_BYTES),
         )
 
@@ -489,12 +466,28 @@ def register_buffer(agent: Agent, bounce: Bounce) -> None:
         bounce.known_to.add(agent)
 
 
+def _with_rider(parts: Iterator[Part]) -> Iterator[Part]:
+    """Let a last part of one range ride with the part before it.
+
+    That is usually the aux row, which would otherwise cost a round trip of its own.
+    """
+    pending = deque(islice(parts, 2))
+    for part in parts:
+        yield pending.popleft()
+        pending.append(part)
+    if len(pending) == 2:
+        before, last = pending
+        if before.staging is last.staging is None and len(last.nbytes) == len(last.own.rows) == 1:
+            pending = deque([before._replace(rider=last)])
+    yield from pending
+
+
 def _refuse_aborted(ticket: Ticket) -> None:
     if ticket.write is not None and not ticket.write.is_pending:
         raise Refused("it has been aborted")
 
 
-def _copy(bounce: Bounce, staging: Staging, scatters: bool) -> Iterator[None]:
+def _copy(bounce: Bounce, staging: Grid, scatters: bool) -> Iterator[None]:
     """Gather slices into a staging buffer or scatter them from it, and yield until that ends."""
     with _errors_as_refusals():
         has_ended = bounce.start_staging(staging, scatters)

@@ -23,7 +23,8 @@ from typing import Any, Final
 from kvpoll.runtime.transports.agents.agent import AgentDescriptor
 from kvpoll.runtime.transports.agents.libraries import library_of
 from kvpoll.runtime.transports.interface import Death, Wake, one_line
-from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
+from kvpoll.runtime.transports.plans.plan import Plan
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.writing.posting import PostedWrites
 from kvpoll.runtime.transports.writing.posting_transport import PostingTransport
 from kvpoll.runtime.transports.writing.writer_thread import PartT, Peer, TicketT
@@ -92,9 +93,14 @@ class LibraryPeer(Peer[PartT, TicketT]):
     """
 
     def __init__(self, transport: Any, body: AgentDescriptor, writes: PostedWrites) -> None:
+        # Mooncake does not need to know which regions are on a GPU, so its descriptor lacks that.
+        on_device: set[int] = set()
+        if getattr(body, "kind", "host") == "cuda":
+            on_device = set(range(len(body.regions))).difference(getattr(body, "on_host", ()))
         space = Space(
             sizes=[nbytes for _, nbytes in body.regions],
             addresses=[address for address, _ in body.regions],
+            on_device=on_device,
         )
         super().__init__(
             name=f"{transport.name}-to-{body.node}",
@@ -122,9 +128,11 @@ class LibraryTransport(PostingTransport[LibraryPeer[Any, Any]]):
     part_bytes: int = 64 << 20
     depth: int = 1
 
-    def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, copy_kernel: bool | int = False
+    ) -> None:
         del on_death  # Neither library proves the end of a process.
-        super().__init__(node, epoch, wake)
+        super().__init__(node, epoch, wake, copy_kernel)
 
     # -- for subclasses
 
@@ -134,8 +142,8 @@ class LibraryTransport(PostingTransport[LibraryPeer[Any, Any]]):
         It may block for good, since ``close`` limits the wait for it.
         """
 
-    def _cut(self, ranges: Planned) -> Iterator[Plan]:
-        return cut(ranges, self.part_ranges, self.part_bytes)
+    def _cut(self, plan: Plan) -> Iterator[Plan]:
+        return plan.windows(self.part_bytes, self.part_ranges)
 
     # -- the hooks of PostingTransport
 

@@ -19,7 +19,6 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 import numpy as np
-from numpy.typing import NDArray
 
 from kvpoll.runtime.system.open_files import open_files
 from kvpoll.runtime.transports.agents import nics
@@ -35,6 +34,7 @@ from kvpoll.runtime.transports.gpu.bounce import Bounce, Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans import parts
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.writing.descriptors import Body, encode
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -60,8 +60,6 @@ class AgentTransport(LibraryTransport):
 
     library: Release
     """The release of the library that this process has imported."""
-    on_device: NDArray[np.bool_]
-    """Whether each registered region is on a GPU."""
     can_fence = False
     """Decode may replace its agent."""
     is_written_to = True
@@ -81,8 +79,10 @@ class AgentTransport(LibraryTransport):
     mixes_memory = False
     """One call can move both host and GPU memory."""
 
-    def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
-        super().__init__(node, epoch, wake, on_death)
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, copy_kernel: bool | int = False
+    ) -> None:
+        super().__init__(node, epoch, wake, on_death, copy_kernel)
         memory = np.zeros(SAMPLES_BYTES, np.uint8)
         self.scratch = Region(memory.ctypes.data, SAMPLES_BYTES, kind="host", keep=memory)
         self.read_scratch = self.scratch
@@ -220,12 +220,12 @@ class AgentTransport(LibraryTransport):
                     register_buffer(agent, bounce)
 
     def _make_buffers(self, regions: Sequence[Region]) -> None:
-        self.on_device = np.array([region.kind == "cuda" for region in regions])
-        if self.on_device.any() and index_of(regions) is None:
+        self.space = Space.of(regions)
+        if self.space.has_device and index_of(regions) is None:
             # The regions are bare GPU addresses, and torch can copy only between tensors.
             return
-        self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
-        self.pinned = Bounces(regions)
+        self.bounces = self._make_bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
+        self.pinned = self._make_bounces(regions)
         if self.bounces.device is not None and self.is_written_to:
             self.read_scratch = Bounce(self.bounces, SAMPLES_BYTES).region
 
@@ -238,7 +238,7 @@ class AgentTransport(LibraryTransport):
         agent.register(memory)
         scratch = self.scratch.address if self.reaches_host else 0
         body = agent.describe(
-            regions,
+            self._described(agent, regions),
             node=self.node,
             epoch=self.epoch,
             generation=generation,
@@ -247,6 +247,10 @@ class AgentTransport(LibraryTransport):
         )
         self.descriptor_of[agent] = encode(self.name, body)
         return body
+
+    def _described(self, agent: Agent, regions: Sequence[Region]) -> Sequence[Region]:
+        """Return the regions of an agent's descriptor, after registering any further ones."""
+        return regions
 
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
         """Return the descriptor of a generation that is open."""

@@ -1,4 +1,4 @@
-"""The GPU of a transport, through torch: selecting it, sharing its memory, and queueing copies.
+"""The GPU of a transport, through torch: selecting it, viewing its memory, and queueing copies.
 
 All copies run on the transport's own stream, so they neither wait for the model nor delay it.
 torch is optional, and is imported only when a region is on a GPU.
@@ -11,16 +11,14 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-import numpy as np
+from numpy.typing import NDArray
 
 from kvpoll.runtime.system import graph_capture, threads
-from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.streams import own_stream
-from kvpoll.runtime.transports.interface import Region, TransportError, one_line
-from kvpoll.runtime.transports.plans.ranges import Integers, Plan, split
+from kvpoll.runtime.transports.interface import Region, TransportError
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
@@ -48,24 +46,13 @@ class Staged(NamedTuple):
     scratch: Tensor
 
 
-@decodable
-class CudaExport(msgspec.Struct, array_like=True):
-    """What another process needs to map a region.
-
-    The fields between the GPU's ``uuid`` and the region's place within its storage are those that
-    ``torch.UntypedStorage._share_cuda_`` returns.
-    """
-
-    uuid: str
-    handle: bytes
-    size_bytes: int
-    offset_bytes: int
-    counter_handle: bytes
-    counter_offset: int
-    event_handle: bytes
-    event_sync_required: bool
-    region_offset: int
-    region_bytes: int
+def space_of(regions: Sequence[Mapped]) -> Space:
+    """Return the offset space of these regions."""
+    return Space(
+        sizes=[each.nbytes for each in regions],
+        addresses=[each.address for each in regions],
+        on_device=[index for index, each in enumerate(regions) if each.tensor is not None],
+    )
 
 
 def torch_with_cuda(user: str) -> Any:
@@ -85,12 +72,7 @@ def torch_with_cuda(user: str) -> Any:
 
 
 class CudaDevice:
-    """One GPU, through torch; ``index`` is its number in this process, None for the current one.
-
-    torch's private ``_share_cuda_`` and ``_new_shared_cuda`` are what ``torch.multiprocessing``
-    itself uses to pass a tensor on. The exporter must outlive what is mapped, and cannot map its
-    own.
-    """
+    """One GPU, through torch; ``index`` is its number in this process, None for the current one."""
 
     kind = "cuda"
 
@@ -100,12 +82,10 @@ class CudaDevice:
         self.device: Device = self.torch.device("cuda", self.index)
         self.stream: Any = own_stream(self.torch, self.index)
 
-    def _uuid(self, index: int) -> str:
-        return str(self.torch.cuda.get_device_properties(index).uuid)
-
-    def _byte_view(
+    def byte_view(
         self, storage: UntypedStorage, device: Device, offset: int, nbytes: int
     ) -> Tensor:
+        """View a part of a storage as a uint8 tensor."""
         empty = self.torch.empty(0, dtype=self.torch.uint8, device=device)
         view: Tensor = empty.set_(storage, offset, (nbytes,))
         return view
@@ -128,53 +108,9 @@ class CudaDevice:
                 raise TransportError(
                     f"region {index} reaches beyond the storage of the tensor that it keeps"
                 )
-            whole = self._byte_view(storage, self.device, offset, region.nbytes)
+            whole = self.byte_view(storage, self.device, offset, region.nbytes)
             found.append(Mapped(region.address, region.nbytes, tensor, whole))
         return found
-
-    def export(self, region: Region, mapped: Mapped) -> bytes:
-        """Return a region's encoded ``CudaExport``. Raises TransportError."""
-        storage = mapped.keep.untyped_storage()
-        try:
-            _device_index, *shared = storage._share_cuda_()
-        except RuntimeError as error:
-            raise TransportError(
-                f"cuda_ipc: the memory cannot be shared: {one_line(error)}; allocate it without "
-                "expandable segments (PYTORCH_CUDA_ALLOC_CONF=expandable_segments:False)"
-            ) from None
-        region_offset = region.address - storage.data_ptr()
-        fields = (self._uuid(self.index), *shared, region_offset, region.nbytes)
-        return msgspec.msgpack.encode(fields)
-
-    def open(self, exported: bytes) -> Mapped:
-        """Map a region that another process has exported. Raises TransportError."""
-        given = msgspec.msgpack.decode(exported, type=CudaExport)
-        # The same GPU has another number in a process with other CUDA_VISIBLE_DEVICES.
-        numbers = range(self.torch.cuda.device_count())
-        index = next((number for number in numbers if self._uuid(number) == given.uuid), None)
-        if index is None:
-            raise TransportError(
-                f"cuda_ipc: the peer's GPU {given.uuid} is not visible here: CUDA_VISIBLE_DEVICES"
-            )
-        try:
-            storage = self.torch.UntypedStorage._new_shared_cuda(
-                index,
-                given.handle,
-                given.size_bytes,
-                given.offset_bytes,
-                given.counter_handle,
-                given.counter_offset,
-                given.event_handle,
-                given.event_sync_required,
-            )
-        except RuntimeError as error:
-            raise TransportError(
-                f"cuda_ipc: the peer's memory cannot be mapped: {one_line(error)}"
-            ) from None
-        tensor = self._byte_view(
-            storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes
-        )
-        return Mapped(tensor.data_ptr(), given.region_bytes, storage, tensor)
 
     def buffers(self, nbytes: int, is_pinned: bool) -> Staged:
         """Allocate one bounce buffer, with or without its half on the host."""
@@ -186,13 +122,6 @@ class CudaDevice:
                     nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True
                 )
             return Staged(pinned=pinned, scratch=scratch)
-
-    def copy(self, ranges: Plan, sources: Sequence[Mapped], targets: Sequence[Mapped]) -> None:
-        """Copy between regions on GPUs, and wait for the end."""
-        with self.until_done():
-            copy_ranges(
-                ranges, [each.tensor for each in sources], [each.tensor for each in targets]
-            )
 
     def start_download(self, gather: Callable[[], None], staged: Staged, nbytes: int) -> Wait:
         """Queue the kernels that fill the scratch memory, and one copy to the pinned memory."""
@@ -303,15 +232,8 @@ def peek(pieces: Sequence[Region], device: CudaDevice | None) -> bytes:
     return b"".join(contents)
 
 
-ROWS_MAX: Final = 64
-"""The most rows that a range may be cut into, on average."""
-
-GATHERED_BYTES: Final = 8 << 20
-"""The most temporary GPU memory that a copy may use."""
-
-
-def uploaded(numbers: Integers, device: Device) -> Tensor:
-    """Return an index as a tensor on a device."""
+def uploaded(numbers: NDArray[Any], device: Device) -> Tensor:
+    """Return an array as a tensor on a device."""
     import torch
 
     tensor = torch.from_numpy(numbers)
@@ -319,46 +241,3 @@ def uploaded(numbers: Integers, device: Device) -> Tensor:
         return tensor
     # A copy from pageable memory would wait for all the work that is under way.
     return tensor.pin_memory().to(device, non_blocking=True)
-
-
-def copy_ranges(ranges: Plan, sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
-    """Queue copies between the regions' uint8 tensors on the current stream.
-
-    A kernel for each range would be slow. So both tensors are viewed as tables, with a row length
-    that divides all offsets and lengths, and many rows move with one gather and one scatter.
-    """
-    region_pairs = ranges.source_region * len(targets) + ranges.target_region
-    for pair in np.flatnonzero(np.bincount(region_pairs)).tolist():
-        source_region, target_region = divmod(pair, len(targets))
-        source = sources[source_region]
-        target = targets[target_region]
-        part = ranges.pick(np.flatnonzero(region_pairs == pair))
-        # From here on, the part has offsets within the two tensors.
-        part = part._replace(
-            source=part.source - source.data_ptr(), target=part.target - target.data_ptr()
-        )
-        row_bytes = int(np.gcd.reduce(np.concatenate((part.source, part.target, part.nbytes))))
-        count = len(part.nbytes)
-        if count == 1 or part.total > ROWS_MAX * row_bytes * count:
-            _copy_one_by_one(part, source, target)
-        else:
-            _copy_rows(split(part, row_bytes), row_bytes, source, target)
-
-
-def _copy_one_by_one(part: Plan, source: Tensor, target: Tensor) -> None:
-    ranges = zip(part.source.tolist(), part.target.tolist(), part.nbytes.tolist(), strict=True)
-    for source_offset, target_offset, nbytes in ranges:
-        values = source[source_offset : source_offset + nbytes]
-        target[target_offset : target_offset + nbytes].copy_(values, non_blocking=True)
-
-
-def _copy_rows(rows: Plan, row_bytes: int, source: Tensor, target: Tensor) -> None:
-    source_table = source[: source.numel() // row_bytes * row_bytes].view(-1, row_bytes)
-    target_table = target[: target.numel() // row_bytes * row_bytes].view(-1, row_bytes)
-    at_once = max(1, GATHERED_BYTES // row_bytes)
-    for first in range(0, len(rows.nbytes), at_once):
-        source_rows = rows.source[first : first + at_once] // row_bytes
-        target_rows = rows.target[first : first + at_once] // row_bytes
-        values = source_table.index_select(0, uploaded(source_rows, source.device))
-        values = values.to(target.device, non_blocking=True)
-        target_table.index_copy_(0, uploaded(target_rows, target.device), values)

@@ -1,20 +1,22 @@
-"""Gathers slices of pages into a staging buffer on the GPU, and scatters them from it.
+"""Gathers a grid into a buffer on the GPU, and scatters it from one, with torch's own operators.
 
-A plane is viewed as [pages, slices, words] with the pool's strides. So it takes one kernel, whose
-only index is the list of pages.
+A plane is viewed as [pages, slices, words] with the pool's strides. So it takes one launch, whose
+only index is the list of pages. ``kernel.py`` needs one launch for all planes.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache, partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
-from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, Mapped, uploaded
+import numpy as np
+
+from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, Mapped, space_of, uploaded
 from kvpoll.runtime.transports.gpu.scatter import scatter_as_rows
-from kvpoll.runtime.transports.plans.compact import Staging
+from kvpoll.runtime.transports.plans.compact import ORIGIN, Grid, Lattice, equal_runs
 from kvpoll.runtime.transports.plans.ranges import Integers
 
 if TYPE_CHECKING:
@@ -28,37 +30,51 @@ VIEWS_KEPT: Final = 1 << 13
 
 
 class StridedCopies:
-    """Copies between the regions of one GPU and its staging buffers. Any thread may use it."""
+    """Copies between the regions of one GPU and its buffers. Any thread may use it."""
+
+    name = "strided"
 
     def __init__(self, device: CudaDevice, regions: Sequence[Mapped]) -> None:
         self._device = device
+        self.space = space_of(regions)
         # The last page list and its copy on the GPU. They are one tuple, so that no thread sees
         # the list of one call with the copy of another.
         self._last_index: tuple[Integers, Tensor] | None = None
         self._plane = lru_cache(VIEWS_KEPT)(partial(_plane_view, device.torch, regions))
 
-    def start(self, staging: Staging, buffer: Tensor, scatters: bool) -> Callable[[], bool]:
-        """Queue the copies on the transport's stream.
+    def launch(self, grid: Grid, buffer: Tensor, scatters: bool) -> None:
+        """Queue a checked grid on the current stream.
 
-        Returns a function that reports, without waiting, whether they have ended.
+        buffer: uint8, on the regions' GPU. It is the grid's source if that ``scatters``. Its planes
+        lie end to end, and so do its ranges unless the pool's side is even.
         """
-        with self._device.queued() as event:
-            self.launch(staging, buffer, scatters)
-        has_ended: Callable[[], bool] = event.query
-        return has_ended
+        pool, packed, nbytes = grid.flipped() if scatters else grid
+        at = packed.planes.item(0)
+        if pool.is_even:
+            self._launch(Grid(pool, packed, nbytes), buffer, scatters)
+            return
+        # Each range becomes a page of its region. Such pages may overlap, but no chosen ones.
+        starts = pool.starts()
+        for region, ranges in equal_runs(self.space.locate(starts).regions.tolist()):
+            origin = self.space.starts[region : region + 1]
+            offsets = starts[ranges] - origin
+            stride = math.gcd(nbytes, int(np.gcd.reduce(offsets)))
+            paged = Lattice(origin, offsets // stride, stride, ORIGIN)
+            gather = Grid(paged, paged, nbytes).gathered(at + ranges.start * nbytes)
+            self._launch(gather, buffer, scatters)
 
-    def launch(self, staging: Staging, buffer: Tensor, scatters: bool) -> None:
-        """Queue the copies on the current stream. The buffer is uint8, on the regions' GPU."""
+    def _launch(self, grid: Grid, buffer: Tensor, scatters: bool) -> None:
+        """The grid's source is the pool, in both directions."""
         torch = self._device.torch
-        pool = staging.pool
-        packed = staging.buffer
-        starts = (pool.planes + pool.slices[0]).tolist()
-        page_shape = (len(pool.slices), staging.nbytes)
-        pool_strides = (pool.stride, pool.step or staging.nbytes)
-        plane_bytes = len(pool.pages) * packed.stride
+        pool, packed, nbytes = grid
+        addresses, regions, _ = self.space.locate(pool.planes)
+        starts = (addresses + pool.slices[0]).tolist()
+        page_shape = (len(pool.slices), nbytes)
+        pool_strides = (pool.stride, pool.step or nbytes)
         buffer_shape = (len(starts), len(pool.pages), *page_shape)
-        buffer_strides = (plane_bytes, packed.stride, packed.step or staging.nbytes)
-        word_bytes = math.gcd(max(WORDS), staging.nbytes, *pool_strides, *buffer_strides, *starts)
+        buffer_strides = (len(pool.pages) * packed.stride, packed.stride, packed.step or nbytes)
+        at = packed.planes.item(0)
+        word_bytes = math.gcd(max(WORDS), nbytes, at, *pool_strides, *buffer_strides, *starts)
 
         last_index = self._last_index
         if last_index is not None and last_index[0] is pool.pages:
@@ -68,8 +84,8 @@ class StridedCopies:
             index = uploaded(pool.pages.copy(), buffer.device)
             self._last_index = (pool.pages, index)
 
-        slots = _word_view(torch, buffer, buffer_shape, buffer_strides, word_bytes).unbind()
-        for region, start, slot in zip(staging.regions.tolist(), starts, slots, strict=True):
+        slots = _word_view(torch, buffer[at:], buffer_shape, buffer_strides, word_bytes).unbind()
+        for region, start, slot in zip(regions.tolist(), starts, slots, strict=True):
             plane = self._plane(region, start, page_shape, pool_strides, word_bytes)
             if not scatters:
                 torch.index_select(plane, 0, index, out=slot)

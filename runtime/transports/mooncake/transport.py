@@ -96,7 +96,7 @@ class MooncakeTransport(TwoPathTransport):
       ``device`` may be a table from a GPU's number to its NICs.
     * nics: like ``device``, but checked; see ``agents.nics.of_gpu``.
     * allow_all_interfaces: start although the engine's ports are open to other machines.
-    * fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``.
+    * fence, reads, keep_mappings, tcp_fallback, copy_kernel: see ``TwoPathTransport``.
     """
 
     name = "mooncake"
@@ -126,6 +126,7 @@ class MooncakeTransport(TwoPathTransport):
         nics: str | Mapping[Any, str] = "",
         keep_mappings: bool | None = None,
         tcp_fallback: bool = True,
+        copy_kernel: bool | int = False,
     ) -> None:
         super().__init__(
             node=node,
@@ -137,6 +138,7 @@ class MooncakeTransport(TwoPathTransport):
             reads=reads,
             keep_mappings=keep_mappings,
             tcp_fallback=tcp_fallback,
+            copy_kernel=copy_kernel,
         )
         if not allow_all_interfaces:
             refuse_open_interfaces()
@@ -244,8 +246,7 @@ class MooncakeTransport(TwoPathTransport):
         return "Mooncake's retry of a write could reach a restarted decode"
 
     def _reason_to_send(self) -> str | None:
-        is_free_to_choose = self.may_send and not self.always_reads and self._mapper is None
-        return self._write_hazard() if is_free_to_choose and self._uses_tcp() else None
+        return self._write_hazard() if self._is_free_to_send and self._uses_tcp() else None
 
     @property
     def keeps_read_state(self) -> bool:

@@ -110,7 +110,7 @@ class NixlTransport(TwoPathTransport):
     * nics: see ``agents.nics.of_gpu``.
     * progress_thread: whether prefill starts NIXL's progress thread; by default only for host
       memory, and not with LIBFABRIC.
-    * advertise, fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``.
+    * advertise, fence, reads, keep_mappings, tcp_fallback, copy_kernel: see ``TwoPathTransport``.
     """
 
     name = "nixl"
@@ -141,6 +141,7 @@ class NixlTransport(TwoPathTransport):
         nics: str | Mapping[Any, str] = "",
         keep_mappings: bool | None = None,
         tcp_fallback: bool = True,
+        copy_kernel: bool | int = False,
     ) -> None:
         super().__init__(
             node=node,
@@ -152,6 +153,7 @@ class NixlTransport(TwoPathTransport):
             reads=reads,
             keep_mappings=keep_mappings,
             tcp_fallback=tcp_fallback,
+            copy_kernel=copy_kernel,
         )
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
         module = module or ipc_cache.installed_module()
@@ -401,6 +403,13 @@ class NixlTransport(TwoPathTransport):
         """Report that UCX would emulate writes. A failed acknowledgement of one is fatal to it."""
         if self._no_rdma and self._avoids_emulation:
             return f"{self._no_rdma}, and would emulate writes to the GPU"
+        return None
+
+    def _reason_to_send(self) -> str | None:
+        # Without a NIC, the fallback of GPU memory has an alert. That of host memory needs none.
+        has_only_tcp = self._backend == "UCX" and not self._nics and not self.space.has_device
+        if has_only_tcp and self.has_short_pages and self._is_free_to_send:
+            return "UCX has only TCP, over which each of the short pages would be a message"
         return None
 
     def writer_hazard(self, features: Sequence[str]) -> str | None:

@@ -1,14 +1,10 @@
-"""Copy plans: which bytes go where, how a plan is checked and cut, and the code that performs it.
+"""Copy plans: which bytes go where, how that is checked, and the code that moves host memory.
 
-A write is posted with offsets. Checking it against both sides' regions turns those into addresses:
+A copy is a few *grids*, from the moment it is planned until its bytes move:
 
-==========================  ==================  ================
-form                        as posted           checked
-==========================  ==================  ================
-a list of ranges            ``Copies``          ``Plan``
-planes x pages x slices     ``Grid``            ``Placed``
-some grids, and a list      ``CompactCopies``   ``CompactPlan``
-==========================  ==================  ================
-
-A ``WholePlan`` is the first or the last of these, checked and held by native code.
+* ``ranges``: the offset space of a process's regions.
+* ``compact``: a ``Grid``, and the conversion of the lists that the interface and the wire have.
+* ``plan``: a ``Plan`` is grids that have been checked against two spaces. A *window* of it is a
+  smaller plan, for one frame or one buffer.
+* ``parts``: the descriptors that NIXL and Mooncake take for a plan.
 """

@@ -1,4 +1,4 @@
-/* Many ranges of host memory copied, sent or received in one call. memcpy.py and whole.py document the functions,
+/* Many ranges of host memory copied, sent or received in one call. memcpy.py and plan.py document the functions,
    and have replacements for installations without a compiler. */
 
 #define Py_LIMITED_API 0x030B0000
@@ -7,6 +7,7 @@
 #include <errno.h>
 #include <poll.h>
 #include <stdint.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
 #ifdef __x86_64__
@@ -19,7 +20,7 @@ typedef struct { char *target, *source; int64_t nbytes; } Range;
 
 enum { LINE = 64, STEP = 2 * LINE, LONG_RANGE = 8192, BYTES_AHEAD = 512, RANGES_AHEAD = 8 };
 enum { CALL_RANGES = 1024, CALL_BYTES = 2 << 20, IDLE_MS = 20 };
-enum { BATCH_RANGES = 1024, BATCH_BYTES = 4 << 20, BATCHES_UNWATCHED = 16 };
+enum { BATCH_RANGES = 1024, BATCH_BYTES = 4 << 20, BATCHES_UNWATCHED = 16, PAGES_WITH_GIL = 8192 };
 enum { HEAD_PIECES = 5, HEAD_BYTES = 32, CALL_FRAMES = 256, HEARD_BYTES = 1 << 14 };
 
 /* Where a range begins; NULL unless one region holds it whole. */
@@ -66,51 +67,34 @@ static void copy_long(const Range *ranges, size_t count) {
     }
 }
 
-static PyObject *copy(PyObject *module, PyObject *arguments) {
-    const int64_t *source, *target, *nbytes;
-    Space ours, theirs;
-    Py_ssize_t sizes[3];
-    int is_long;
-    if (!PyArg_ParseTuple(arguments, "y#y#y#O&O&p", &source, &sizes[0], &target, &sizes[1], &nbytes, &sizes[2],
-                          to_space, &ours, to_space, &theirs, &is_long))
-        return NULL;
-    size_t count = sizes[0] / sizeof(int64_t);
-    Range *ranges = PyMem_Calloc(count, sizeof(Range));
-    if (ranges == NULL) return PyErr_NoMemory();
-    int fits = sizes[0] == sizes[1] && sizes[0] == sizes[2];
-    for (size_t i = 0; fits && i < count; i++) {
-        ranges[i].nbytes = nbytes[i];
-        ranges[i].target = address_of(theirs, target[i], nbytes[i]);
-        ranges[i].source = address_of(ours, source[i], nbytes[i]);
-        fits = ranges[i].target && ranges[i].source;
-    }
-    if (fits && is_long) {
-        Py_BEGIN_ALLOW_THREADS
-        copy_long(ranges, count);
-        Py_END_ALLOW_THREADS
-    } else if (fits) {
-        for (size_t i = 0; i < count; i++) memcpy(ranges[i].target, ranges[i].source, ranges[i].nbytes);
-    }
-    PyMem_Free(ranges);
-    return PyBool_FromLong(fits);
-}
-
 /* Returns 1 at the end of the plan or after `stop`, 0 if the watched socket is readable, and -1 for a bad mapping. */
-static int copy_batches(Plan *plan, Space mapped, int file, const volatile char *stop) {
+static int copy_batches(Plan *plan, Space mapped, int file, const volatile char *stop, int is_long) {
     int64_t sources[BATCH_RANGES], targets[BATCH_RANGES], lengths[BATCH_RANGES];
     Range ranges[BATCH_RANGES];
     struct pollfd watched = {file, POLLIN, 0};
     for (size_t batch = 0; !*stop; batch++) {
-        if (batch % BATCHES_UNWATCHED == 0 && poll(&watched, 1, 0) > 0) return 0;
+        if (file >= 0 && batch % BATCHES_UNWATCHED == 0 && poll(&watched, 1, 0) > 0) return 0;
         size_t count = take(plan, BATCH_RANGES, BATCH_BYTES, sources, targets, lengths);
         if (count == 0) break;
         for (size_t i = 0; i < count; i++) {
             ranges[i] = (Range){address_of(mapped, targets[i], lengths[i]), (char *)sources[i], lengths[i]};
             if (ranges[i].target == NULL) return -1;
         }
-        copy_long(ranges, count);
+        if (is_long) copy_long(ranges, count);
+        else for (size_t i = 0; i < count; i++) memcpy(ranges[i].target, ranges[i].source, ranges[i].nbytes);
     }
     return 1;
+}
+
+static PyObject *copy(PyObject *module, PyObject *arguments) {
+    static const char never = 0;
+    Plan *plan;
+    int is_long;
+    if (!PyArg_ParseTuple(arguments, "O&p", to_plan, &plan, &is_long)) return NULL;
+    PyThreadState *released = is_long ? PyEval_SaveThread() : NULL;
+    copy_batches(plan, plan->theirs, -1, &never, is_long);
+    if (released) PyEval_RestoreThread(released);
+    return Py_NewRef(Py_None);
 }
 
 static PyObject *copy_plan(PyObject *module, PyObject *arguments) {
@@ -120,7 +104,7 @@ static PyObject *copy_plan(PyObject *module, PyObject *arguments) {
     int file, found = -1;
     if (!PyArg_ParseTuple(arguments, "O&O&iy*", to_plan, &plan, to_space, &mapped, &file, &stop)) return NULL;
     Py_BEGIN_ALLOW_THREADS
-    if (stop.len > 0) found = copy_batches(plan, mapped, file, stop.buf);
+    if (stop.len > 0) found = copy_batches(plan, mapped, file, stop.buf, 1);
     Py_END_ALLOW_THREADS
     PyBuffer_Release(&stop);
     return found < 0 ? PyErr_Format(PyExc_ValueError, "a range is in no mapped region") : PyBool_FromLong(found);
@@ -283,11 +267,47 @@ static PyObject *sums(PyObject *module, PyObject *arguments) {
     return all;
 }
 
+typedef struct { int64_t ours, theirs; } Pair;
+
+static int by_their_page(const void *first, const void *second) {
+    int64_t one = ((const Pair *)first)->theirs, other = ((const Pair *)second)->theirs;
+    return (one > other) - (one < other);
+}
+
+static PyObject *page_runs(PyObject *module, PyObject *arguments) {
+    Column ours, theirs;
+    long long our_stride, their_stride, nbytes;
+    if (!PyArg_ParseTuple(arguments, "O&O&LLL", to_column, &ours, to_column, &theirs, &our_stride, &their_stride, &nbytes))
+        return NULL;
+    size_t count = Py_MIN(ours.count, theirs.count), runs = 0;
+    Pair *pairs = PyMem_Malloc(count * (sizeof(Pair) + 5 * sizeof(int64_t)));
+    if (pairs == NULL) return PyErr_NoMemory();
+    int64_t *our_pages = (int64_t *)(pairs + count), *their_pages = our_pages + count;
+    int64_t *our_starts = their_pages + count, *their_starts = our_starts + count, *lengths = their_starts + count;
+    for (size_t i = 0; i < count; i++) pairs[i] = (Pair){ours.at[i], theirs.at[i]};
+    PyThreadState *released = count > PAGES_WITH_GIL ? PyEval_SaveThread() : NULL;
+    qsort(pairs, count, sizeof(Pair), by_their_page);
+    if (released) PyEval_RestoreThread(released);
+    int is_dense = our_stride == nbytes && their_stride == nbytes;
+    for (size_t i = 0; i < count; i++) {
+        our_pages[i] = pairs[i].ours, their_pages[i] = pairs[i].theirs;
+        if (is_dense && i && our_pages[i] == our_pages[i - 1] + 1 && their_pages[i] == their_pages[i - 1] + 1)
+            lengths[runs - 1] += nbytes;
+        else our_starts[runs] = our_pages[i] * our_stride, their_starts[runs] = their_pages[i] * their_stride, lengths[runs++] = nbytes;
+    }
+    Py_ssize_t all = count * sizeof(int64_t), joined = runs * sizeof(int64_t);
+    PyObject *found = Py_BuildValue("y#y#y#y#y#", our_pages, all, their_pages, all, our_starts, joined, their_starts, joined,
+                                    lengths, joined);
+    PyMem_Free(pairs);
+    return found;
+}
+
 static PyMethodDef functions[] = {
     {"copy", copy, METH_VARARGS, NULL},           {"stream", stream, METH_VARARGS, NULL},
     {"check_plan", check_plan, METH_VARARGS, NULL}, {"plan_left", plan_left, METH_O, NULL},
     {"copy_plan", copy_plan, METH_VARARGS, NULL}, {"send_plan", send_plan, METH_VARARGS, NULL},
-    {"sums", sums, METH_VARARGS, NULL},           {NULL},
+    {"sums", sums, METH_VARARGS, NULL},           {"page_runs", page_runs, METH_VARARGS, NULL},
+    {NULL},
 };
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_memcpy", .m_methods = functions};
 

@@ -1,4 +1,4 @@
-/* A copy plan in native code: checked once, and then expanded a batch at a time without the GIL (whole.py). */
+/* A copy plan in native code: checked once, and then expanded a batch at a time without the GIL (plan.py). */
 
 #include <pthread.h>
 
@@ -11,10 +11,9 @@ typedef struct { Lattice source, target; long long nbytes; } Grid;
 typedef struct {
     PyObject *arguments; /* owns all columns and tables */
     Space ours, theirs;
-    Column source, target, nbytes; /* the ranges that follow the grids */
     int64_t total, ranges;
     pthread_mutex_t lock; /* of the position, which two connections share */
-    size_t grid, plane, page, slice, listed;
+    size_t grid, plane, page, slice;
     int64_t within, left;
     size_t grid_count;
     Grid grids[];
@@ -59,18 +58,17 @@ static void bounds_of(Column column, int64_t *low, int64_t *high) {
     for (size_t i = 0; i < column.count; i++) *low = Py_MIN(*low, column.at[i]), *high = Py_MAX(*high, column.at[i]);
 }
 
-/* Every range of a plane is in one region if the span from its first to its last is. */
+/* Every range of a plane is in one region if the span from the plane's start to its last range is. */
 static int lattice_fits(const Lattice *side, int64_t nbytes, Space space) {
-    int64_t first_page, last_page, first_slice, last_slice, low, high, span, start;
+    int64_t first_page, last_page, first_slice, last_slice, span;
     bounds_of(side->pages, &first_page, &last_page);
     bounds_of(side->slices, &first_slice, &last_slice);
-    if (nbytes <= 0 || side->stride < 0 || __builtin_mul_overflow(first_page, side->stride, &low) ||
-        __builtin_mul_overflow(last_page, side->stride, &high) || __builtin_add_overflow(low, first_slice, &low) ||
-        __builtin_add_overflow(high, last_slice, &high) || __builtin_add_overflow(high, nbytes, &high) ||
-        __builtin_sub_overflow(high, low, &span))
+    if (nbytes <= 0 || side->stride < 0 || first_page < 0 || first_slice < 0 ||
+        __builtin_mul_overflow(last_page, side->stride, &span) || __builtin_add_overflow(span, last_slice, &span) ||
+        __builtin_add_overflow(span, nbytes, &span))
         return 0;
     for (size_t i = 0; i < side->planes.count; i++)
-        if (__builtin_add_overflow(side->planes.at[i], low, &start) || !region_of(space, start, span)) return 0;
+        if (!region_of(space, side->planes.at[i], span)) return 0;
     return 1;
 }
 
@@ -89,14 +87,6 @@ static int plan_fits(Plan *plan) {
             return 0;
         plan->ranges += ranges;
     }
-    if (plan->source.count != plan->nbytes.count || plan->target.count != plan->nbytes.count) return 0;
-    for (size_t i = 0; i < plan->nbytes.count; i++) {
-        int64_t nbytes = plan->nbytes.at[i];
-        if (!region_of(plan->ours, plan->source.at[i], nbytes) || !region_of(plan->theirs, plan->target.at[i], nbytes) ||
-            __builtin_add_overflow(plan->total, nbytes, &plan->total))
-            return 0;
-    }
-    plan->ranges += plan->nbytes.count;
     plan->left = plan->total;
     return 1;
 }
@@ -107,10 +97,6 @@ static inline int64_t start_of(const Plan *plan, const Lattice *side) {
 
 static inline void advance(Plan *plan) {
     plan->within = 0;
-    if (plan->grid == plan->grid_count) {
-        plan->listed++;
-        return;
-    }
     const Lattice *shape = &plan->grids[plan->grid].source;
     if (++plan->slice < shape->slices.count) return;
     plan->slice = 0;
@@ -121,18 +107,16 @@ static inline void advance(Plan *plan) {
 }
 
 /* Take the next ranges: source addresses, target offsets and lengths. Returns how many. Ranges that follow each other
-   on both sides are joined, within one plane and one region. */
+   on both sides are joined, within one region. */
 static size_t take(Plan *plan, size_t ranges_max, int64_t bytes_max, int64_t *sources, int64_t *targets, int64_t *lengths) {
     size_t count = 0;
     const Region *ours = NULL, *theirs = NULL;
     pthread_mutex_lock(&plan->lock);
     while (plan->left > 0 && bytes_max > 0) {
-        const Grid *grid = plan->grid < plan->grid_count ? &plan->grids[plan->grid] : NULL;
-        int64_t source = (grid ? start_of(plan, &grid->source) : plan->source.at[plan->listed]) + plan->within;
-        int64_t target = (grid ? start_of(plan, &grid->target) : plan->target.at[plan->listed]) + plan->within;
-        int64_t rest = (grid ? grid->nbytes : plan->nbytes.at[plan->listed]) - plan->within;
-        int64_t nbytes = Py_MIN(rest, bytes_max);
-        int may_join = count > 0 && (grid ? plan->page || plan->slice : plan->listed > 0);
+        const Grid *grid = &plan->grids[plan->grid];
+        int64_t source = start_of(plan, &grid->source) + plan->within, target = start_of(plan, &grid->target) + plan->within;
+        int64_t rest = grid->nbytes - plan->within, nbytes = Py_MIN(rest, bytes_max);
+        int may_join = count > 0;
         if (!ours || source < ours->start || source >= ours->end) ours = region_of(plan->ours, source, rest), may_join = 0;
         if (!theirs || target < theirs->start || target >= theirs->end)
             theirs = region_of(plan->theirs, target, rest), may_join = 0;
@@ -162,8 +146,7 @@ static void free_plan(PyObject *capsule) {
 static PyObject *check_plan(PyObject *module, PyObject *arguments) {
     Plan given = {0};
     PyObject *grids;
-    if (!PyArg_ParseTuple(arguments, "O!O&O&O&O&O&", &PyTuple_Type, &grids, to_column, &given.source, to_column,
-                          &given.target, to_column, &given.nbytes, to_space, &given.ours, to_space, &given.theirs))
+    if (!PyArg_ParseTuple(arguments, "O!O&O&", &PyTuple_Type, &grids, to_space, &given.ours, to_space, &given.theirs))
         return NULL;
     given.grid_count = PyTuple_Size(grids);
     Plan *plan = PyMem_Malloc(sizeof(Plan) + given.grid_count * sizeof(Grid));
@@ -181,7 +164,7 @@ static PyObject *check_plan(PyObject *module, PyObject *arguments) {
             return NULL;
         }
     }
-    if (plan_fits(plan)) return Py_BuildValue("NL", capsule, (long long)plan->total);
+    if (plan_fits(plan)) return capsule;
     Py_DECREF(capsule);
     return Py_NewRef(Py_None); /* Py_RETURN_NONE of Python 3.12 omits the reference that 3.11 counts. */
 }

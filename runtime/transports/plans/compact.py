@@ -1,28 +1,42 @@
-"""Copy plans that stay small however long the prompt is, and are expanded piece by piece.
+"""Grids: copies that stay small however long the prompt is.
 
 A prompt of 128k tokens in 80 layers can have 42 million byte ranges. They are the product of three
-short lists (planes, pages, and slices within a page), so only those lists are kept and checked. The
-writing thread expands them.
+short lists (planes, pages, and slices within a page), so only those lists are kept and checked.
+
+A *list* of equally long ranges, such as an aux row, is a grid too: each range is a plane of one
+page, and the stride is 0.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
+from itertools import groupby, product
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from kvpoll.runtime.transports.interface import Allows, Copies, Offsets
-from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Space, plan_of
+from kvpoll.runtime.transports.plans.ranges import BadRange, Integers, as_bytes
 
-PIECE_RANGES: Final = 1 << 16
-"""Most ranges of one write to expand at a time. They take 2.5 MiB."""
+UNLIMITED: Final = sys.maxsize
+
+ORIGIN: Final = np.frombuffer(bytes(8), np.int64)
+"""The single number 0."""
 
 NO_RANGES: Final = Copies(*[np.empty(0, np.int64)] * 3)
 
+PackedSide = tuple[bytes, bytes, int, bytes]
+"""A ``Lattice`` with its arrays as bytes: planes, pages, stride and slices."""
+
+PackedGrid = tuple[PackedSide, PackedSide, int]
+"""A ``Grid`` in that form, as the wire and native code have it: source, target and nbytes."""
+
+_ALL: Final = slice(None)
+
 
 class Lattice(NamedTuple):
-    """Where ranges begin in one pool: at ``planes[p] + pages[n] * stride + slices[k]``.
+    """Where ranges begin in one space: at ``planes[p] + pages[n] * stride + slices[k]``.
 
     * planes: the start of each tensor, such as the keys of one layer.
     * pages: the page numbers.
@@ -43,9 +57,7 @@ class Lattice(NamedTuple):
         """Return the starts of one plane's ranges, relative to the plane."""
         return ((self.pages * self.stride)[:, None] + self.slices).ravel()
 
-    def pick(
-        self, planes: slice | Integers = slice(None), pages: slice | Integers = slice(None)
-    ) -> Lattice:
+    def pick(self, planes: slice | Integers = _ALL, pages: slice | Integers = _ALL) -> Lattice:
         """Return the lattice of only these planes and pages."""
         return Lattice(self.planes[planes], self.pages[pages], self.stride, self.slices)
 
@@ -56,25 +68,15 @@ class Lattice(NamedTuple):
     @property
     def step(self) -> int | None:
         """The distance of the slices: 0 for a single one, None if it varies."""
+        if len(self.slices) == 1:
+            return 0
         steps = set((self.slices[1:] - self.slices[:-1]).tolist())
-        if len(steps) > 1:
-            return None
-        return steps.pop() if steps else 0
+        return steps.pop() if len(steps) == 1 else None
 
-
-class Staging(NamedTuple):
-    """A copy between a pool and a staging buffer.
-
-    * pool: the addresses of the slices.
-    * regions: the region of each of its planes.
-    * buffer: the offsets of the same slices in the buffer.
-    * nbytes: the length of a slice.
-    """
-
-    pool: Lattice
-    regions: Integers
-    buffer: Lattice
-    nbytes: int
+    @property
+    def is_even(self) -> bool:
+        """Whether each plane is a strided view: it has pages, with evenly spaced slices."""
+        return self.stride > 0 and self.step is not None
 
 
 class Grid(NamedTuple):
@@ -84,10 +86,29 @@ class Grid(NamedTuple):
     target: Lattice
     nbytes: int
 
+    @classmethod
+    def listing(cls, source: Offsets, target: Offsets, nbytes: int) -> Grid:
+        """Return the list of the ranges that begin at these offsets."""
+        return cls(Lattice(source, ORIGIN, 0, ORIGIN), Lattice(target, ORIGIN, 0, ORIGIN), nbytes)
+
+    @property
+    def is_list(self) -> bool:
+        return self.source.stride == 0 or self.target.stride == 0
+
+    @property
+    def is_even(self) -> bool:
+        """Whether both sides are."""
+        return self.source.is_even and self.target.is_even
+
     @property
     def ranges(self) -> int:
         """How many ranges there are before adjacent ones are joined."""
         return len(self.source.planes) * len(self.source.pages) * len(self.source.slices)
+
+    @property
+    def total(self) -> int:
+        """Bytes of all ranges together."""
+        return self.ranges * self.nbytes
 
     @property
     def page_bytes(self) -> int:
@@ -111,17 +132,73 @@ class Grid(NamedTuple):
                 return False
         return self.nbytes > 0 and len(shapes) == 1
 
+    def pick(self, planes: slice | Integers = _ALL, pages: slice | Integers = _ALL) -> Grid:
+        """Return the grid of only these planes and pages."""
+        return Grid(self.source.pick(planes, pages), self.target.pick(planes, pages), self.nbytes)
+
+    def flipped(self) -> Grid:
+        """Return the copy in the other direction."""
+        return Grid(self.target, self.source, self.nbytes)
+
+    def gathered(self, at: int = 0) -> Grid:
+        """Return the copy of the source into a buffer, where its ranges lie end to end."""
+        planes, pages, _, slices = self.source
+        page_bytes = self.page_bytes
+        plane_bytes = len(pages) * page_bytes
+        buffer = Lattice(
+            planes=np.arange(at, at + len(planes) * plane_bytes, plane_bytes),
+            pages=np.arange(len(pages)),
+            stride=page_bytes,
+            slices=np.arange(0, len(slices) * self.nbytes, self.nbytes),
+        )
+        return Grid(self.source, buffer, self.nbytes)
+
+    def scattered(self, at: int = 0) -> Grid:
+        """Return the copy from such a buffer into the target."""
+        return self.flipped().gathered(at).flipped()
+
+    def windows(self, bytes_max: int, ranges_max: int, pages_max: int) -> Iterator[Grid]:
+        """Yield grids within these limits that have the same bytes, in the same order."""
+        source, target, nbytes = self
+        pages, slices = len(source.pages), len(source.slices)
+        fitting = min(ranges_max, bytes_max // nbytes)
+        if fitting >= self.ranges and pages <= pages_max:
+            yield self
+            return
+        pages_at_once = min(pages_max, fitting // slices)
+        planes_at_once = fitting // (pages * slices) if pages <= pages_at_once else 1
+        # Windows share these arrays, by whose identity a GPU's index is uploaded only once.
+        page_lists = [(source.pages[at], target.pages[at]) for at in spans(pages, pages_at_once)]
+        for planes, (source_pages, target_pages), within in product(
+            spans(len(source.planes), planes_at_once), page_lists, spans(slices, fitting)
+        ):
+            ours = Lattice(
+                source.planes[planes], source_pages, source.stride, source.slices[within]
+            )
+            theirs = Lattice(
+                target.planes[planes], target_pages, target.stride, target.slices[within]
+            )
+            if nbytes <= bytes_max:
+                yield Grid(ours, theirs, nbytes)
+                continue
+            for skipped in range(0, nbytes, bytes_max):
+                yield Grid(
+                    ours._replace(slices=ours.slices + skipped),
+                    theirs._replace(slices=theirs.slices + skipped),
+                    min(bytes_max, nbytes - skipped),
+                )
+
 
 class CompactCopies(NamedTuple):
-    """``Copies`` as grids and a few further ranges. The built-in transports take either form."""
+    """``Copies`` as grids and further ranges. The built-in transports take either form."""
 
     grids: Sequence[Grid]
-    rest: Copies
+    rest: Copies = NO_RANGES
 
     @property
     def total(self) -> int:
         """Bytes of all ranges together."""
-        return sum(grid.ranges * grid.nbytes for grid in self.grids) + self.rest.total
+        return sum(grid.total for grid in self.grids) + self.rest.total
 
     def expanded(self) -> Copies:
         """Return all ranges as one list."""
@@ -143,81 +220,30 @@ class CompactCopies(NamedTuple):
         return allows(self.rest.target, self.rest.nbytes)
 
 
-class Placed(NamedTuple):
-    """A grid whose planes are addresses, and the region of each plane."""
-
-    grid: Grid
-    source_region: Integers
-    target_region: Integers
-
-    @property
-    def total(self) -> int:
-        """Bytes of all ranges together."""
-        return self.grid.ranges * self.grid.nbytes
-
-    def pieces(self) -> Iterator[Plan]:
-        """Yield the ranges, a bounded number at a time, with adjacent pages joined."""
-        return _expand(self)
-
-    def blocks(self, bytes_max: int, pages_max: int = PIECE_RANGES) -> Iterator[Placed]:
-        """Yield smaller grids of at least one page, which keep the order of ``Lattice.starts``."""
-        source, target, nbytes = self.grid
-        pages_fitting = bytes_max // self.grid.page_bytes
-        # Blocks share these arrays, by whose identity ``StridedCopies`` avoids a second upload.
-        page_lists = [
-            (source.pages[span], target.pages[span])
-            for span in spans(len(source.pages), min(pages_fitting, pages_max))
-        ]
-        planes_max = 1 if len(page_lists) > 1 else pages_fitting // len(source.pages)
-        for planes in spans(len(source.planes), planes_max):
-            for source_pages, target_pages in page_lists:
-                grid = Grid(
-                    source=Lattice(
-                        source.planes[planes], source_pages, source.stride, source.slices
-                    ),
-                    target=Lattice(
-                        target.planes[planes], target_pages, target.stride, target.slices
-                    ),
-                    nbytes=nbytes,
-                )
-                yield Placed(grid, self.source_region[planes], self.target_region[planes])
-
-    def staging(self, is_source: bool) -> Staging:
-        """Return the copy between one side and a buffer in which its ranges lie end to end."""
-        grid = self.grid
-        pool = grid.source if is_source else grid.target
-        regions = self.source_region if is_source else self.target_region
-        page_bytes = grid.page_bytes
-        buffer = Lattice(
-            planes=np.arange(len(pool.planes)) * len(pool.pages) * page_bytes,
-            pages=np.arange(len(pool.pages)),
-            stride=page_bytes,
-            slices=np.arange(len(pool.slices)) * grid.nbytes,
-        )
-        return Staging(pool=pool, regions=regions, buffer=buffer, nbytes=grid.nbytes)
-
-    def as_offsets(self, source: Space) -> Grid:
-        """The grid as a peer knows it: with offsets in place of the source's addresses."""
-        planes = source.offsets_of(self.grid.source.planes, self.source_region)
-        return self.grid._replace(source=self.grid.source._replace(planes=planes))
+def lists_of(copies: Copies) -> list[Grid]:
+    """Return ranges as grids, in their order. Raises BadRange for arrays of another form."""
+    # These are copies, since the caller may change its arrays after they have been checked.
+    source, target, nbytes = columns = [np.array(column) for column in copies]
+    for column in columns:
+        if column.ndim != 1 or column.dtype.kind not in "iu":
+            raise BadRange("source, target and nbytes must be integer arrays of one dimension")
+    if not len(source) == len(target) == len(nbytes):
+        lengths = f"{len(source)}, {len(target)}, {len(nbytes)}"
+        raise BadRange(f"source, target and nbytes differ in length: {lengths}")
+    source, target = source.astype(np.int64, copy=False), target.astype(np.int64, copy=False)
+    if len(nbytes) == 1:
+        return [Grid.listing(source, target, nbytes.item())]
+    runs = equal_runs(nbytes.tolist())
+    return [Grid.listing(source[equal], target[equal], length) for length, equal in runs]
 
 
-class CompactPlan:
-    """Compact copies, checked against the regions of both sides. Raises BadRange."""
-
-    def __init__(self, copies: CompactCopies, source: Space, target: Space) -> None:
-        self.total = copies.total
-        self.rest = plan_of(copies.rest, source, target)
-        self.grids = [place(grid, source, target) for grid in copies.grids if grid.ranges]
-        self.target_region = np.concatenate(
-            [self.rest.target_region, *(each.target_region for each in self.grids)]
-        )
-
-    def pieces(self) -> Iterator[Plan]:
-        """The ranges, a bounded number at a time."""
-        for placed in self.grids:
-            yield from placed.pieces()
-        yield from self.rest.pieces()
+def equal_runs(values: list[int]) -> Iterator[tuple[int, slice]]:
+    """Yield the value and the place of each run of equal values."""
+    first = 0
+    for value, run in groupby(values):
+        end = first + len([*run])
+        yield value, slice(first, end)
+        first = end
 
 
 def spans(count: int, most: int) -> Iterator[slice]:
@@ -226,54 +252,33 @@ def spans(count: int, most: int) -> Iterator[slice]:
     return (slice(first, first + most) for first in range(0, count, most))
 
 
-def place(grid: Grid, source: Space, target: Space) -> Placed:
-    """Check a grid against both sides' regions, and give it addresses. Raises BadRange."""
-    lattices = {}
-    regions = {}
-    for name, side, space in (("source", grid.source, source), ("target", grid.target, target)):
-        # All ranges of a plane are in one region if the span from its first to its last byte is.
-        low = int(side.pages.min()) * side.stride + int(side.slices[0])
-        high = int(side.pages.max()) * side.stride + int(side.slices[-1]) + grid.nbytes
-        lengths = np.full(len(side.planes), high - low)
-        regions[name] = space.regions_of(name, side.planes + low, lengths)
-        lattices[name] = side._replace(planes=space.addresses_of(side.planes, regions[name]))
-    return Placed(
-        grid=Grid(lattices["source"], lattices["target"], grid.nbytes),
-        source_region=regions["source"],
-        target_region=regions["target"],
+def pack_grid(grid: Grid) -> PackedGrid:
+    """A grid with its arrays as bytes."""
+    return _pack_lattice(grid.source), _pack_lattice(grid.target), grid.nbytes
+
+
+def unpack_grid(packed: PackedGrid) -> Grid:
+    """The inverse of ``pack_grid``. Raises ValueError."""
+    source, target, nbytes = packed
+    return Grid(_unpack_lattice(source), _unpack_lattice(target), nbytes)
+
+
+def _pack_lattice(side: Lattice) -> PackedSide:
+    planes, pages, stride, slices = side
+    return _bytes(planes), _bytes(pages), stride, _bytes(slices)
+
+
+def _unpack_lattice(side: PackedSide) -> Lattice:
+    planes, pages, stride, slices = side
+    return Lattice(
+        planes=np.frombuffer(planes, np.int64),
+        pages=np.frombuffer(pages, np.int64),
+        stride=stride,
+        slices=np.frombuffer(slices, np.int64),
     )
 
 
-def _runs(grid: Grid) -> tuple[Integers, Integers, Integers]:
-    """Return the first source page, first target page and bytes of each run of adjacent pages."""
-    order = np.argsort(grid.target.pages)
-    source = grid.source.pages[order]
-    target = grid.target.pages[order]
-    are_pages_dense = grid.source.stride == grid.target.stride == grid.nbytes
-    if not are_pages_dense:
-        return source, target, np.full(len(order), grid.nbytes)
-    follows_gap = (np.diff(source) != 1) | (np.diff(target) != 1)
-    firsts = np.flatnonzero(np.concatenate(([True], follows_gap)))
-    return source[firsts], target[firsts], np.diff(firsts, append=len(order)) * grid.nbytes
-
-
-def _expand(placed: Placed) -> Iterator[Plan]:
-    grid = placed.grid
-    source, target, nbytes = _runs(grid)
-    slices = len(grid.source.slices)
-    runs_at_once = min(len(nbytes), max(1, PIECE_RANGES // slices))
-    planes_at_once = max(1, PIECE_RANGES // (runs_at_once * slices))
-    for plane in range(0, len(grid.source.planes), planes_at_once):
-        planes = slice(plane, plane + planes_at_once)
-        for run in range(0, len(nbytes), runs_at_once):
-            runs = slice(run, run + runs_at_once)
-            ours = grid.source._replace(planes=grid.source.planes[planes], pages=source[runs])
-            theirs = grid.target._replace(planes=grid.target.planes[planes], pages=target[runs])
-            lengths = nbytes[runs].repeat(slices)
-            yield Plan(
-                source=ours.starts(),
-                target=theirs.starts(),
-                nbytes=np.tile(lengths, len(ours.planes)),
-                source_region=placed.source_region[planes].repeat(len(lengths)),
-                target_region=placed.target_region[planes].repeat(len(lengths)),
-            )
+def _bytes(column: Integers) -> bytes:
+    if column.dtype is not ORIGIN.dtype:
+        column = column.astype(np.int64, casting="same_kind")
+    return column.tobytes() if column.base is None else as_bytes(column)

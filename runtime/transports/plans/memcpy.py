@@ -16,8 +16,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvpoll.runtime.transports.interface import Copies
-from kvpoll.runtime.transports.plans.ranges import BadRange, Integers, Space, plan_of
+from kvpoll.runtime.transports.plans.ranges import Integers
 
 try:
     compiled: Any = import_module("kvpoll.runtime.transports.plans._memcpy")
@@ -30,29 +29,35 @@ _memmove: Final = ctypes.PYFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p, ctyp
     ("memmove", ctypes.PyDLL(None))
 )
 
-ADDRESSES: Final = Space([1 << 62])
-"""The space in which offsets are addresses, for ranges that were checked before."""
-
 _IOV_MAX: Final = 1024
 
 
-def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
-    """Copy ranges between two spaces of this process, which do not overlap.
-
-    Returns False, with nothing copied, if ``plan_of`` would refuse a range.
-
-    is_long: release the GIL meanwhile, and write past the CPU's caches.
-    """
-    columns = [column.tobytes() for column in copies if column.dtype is _INT64 and column.ndim == 1]
-    if compiled is not None and len(columns) == len(copies):
-        return bool(compiled.copy(*columns, source.table, target.table, is_long))
-    try:
-        plan = plan_of(copies, source, target, merged=False)
-    except BadRange:
-        return False
-    for each in zip(plan.target.tolist(), plan.source.tolist(), plan.nbytes.tolist(), strict=True):
+def copy_each(sources: Integers, targets: Integers, nbytes: Integers) -> None:
+    """Copy checked ranges between addresses, without the extension."""
+    for each in zip(targets.tolist(), sources.tolist(), nbytes.tolist(), strict=True):
         _memmove(*each)
-    return True
+
+
+def page_runs(
+    ours: Integers, theirs: Integers, strides: tuple[int, int], nbytes: int
+) -> tuple[Integers, ...]:
+    """Sort pairs of pages by the second, and join neighbours that fill their stride.
+
+    Returns both sorted lists, the offsets of the runs on both sides, and their lengths.
+    """
+    if compiled is not None:
+        found = compiled.page_runs(ours.tobytes(), theirs.tobytes(), *strides, nbytes)
+        return tuple([np.frombuffer(column, np.int64) for column in found])
+    order = np.argsort(theirs)
+    ours, theirs = ours[order], theirs[order]
+    is_edge = np.ones(len(order) + 1, np.bool_)
+    if strides == (nbytes, nbytes):
+        is_edge[1:-1] = (np.diff(ours) != 1) | (np.diff(theirs) != 1)
+    edges = is_edge.nonzero()[0]
+    starts = (
+        pages[edges[:-1]] * stride for pages, stride in zip((ours, theirs), strides, strict=True)
+    )
+    return ours, theirs, *starts, np.diff(edges) * nbytes
 
 
 def sums(rows: Integers, columns: Integers, as_list: bool) -> Any:
@@ -60,7 +65,7 @@ def sums(rows: Integers, columns: Integers, as_list: bool) -> Any:
 
     Unlike numpy, the extension keeps the GIL.
     """
-    if hasattr(compiled, "sums") and rows.dtype is columns.dtype is _INT64:
+    if compiled is not None and rows.dtype is columns.dtype is _INT64:
         found = compiled.sums(rows.tobytes(), columns.tobytes(), as_list)
         return found if as_list else np.frombuffer(found, np.int32)
     found = (rows[:, None] + columns).ravel()
@@ -81,7 +86,7 @@ def stream(
     It returns early when nothing has moved for 20 ms, and within a millisecond or two of another
     thread setting ``stop[0]``. Raises OSError, also when the connection has ended.
     """
-    if hasattr(compiled, "stream"):  # A build from older source lacks it.
+    if compiled is not None:
         position: int = compiled.stream(
             connection.fileno(), sends, addresses.tobytes(), nbytes.tobytes(), done, stop
         )

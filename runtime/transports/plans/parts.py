@@ -3,7 +3,7 @@
 A part is a table of planes by runs of pages, so the work here grows with planes plus pages, not
 with their product. The side that calls the library, writer or reader, can *stage* a part in a
 buffer that has the peer's layout. Slices that lie apart in its own pool then travel as one range,
-and one kernel per plane gathers or scatters them.
+and are gathered or scattered here.
 """
 
 from __future__ import annotations
@@ -13,18 +13,11 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
-from kvpoll.runtime.transports.plans.compact import (
-    PIECE_RANGES,
-    CompactPlan,
-    Lattice,
-    Placed,
-    Staging,
-    spans,
-)
-from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, cut
-from kvpoll.runtime.transports.plans.whole import WholePlan
+from kvpoll.runtime.transports.plans.compact import ORIGIN, UNLIMITED, Grid, Lattice, spans
+from kvpoll.runtime.transports.plans.memcpy import page_runs
+from kvpoll.runtime.transports.plans.plan import Plan
+from kvpoll.runtime.transports.plans.ranges import Integers, Space
 
 STAGING_BYTES: Final = 32 << 20
 """The size of one staging buffer."""
@@ -42,10 +35,13 @@ TINY_BYTES: Final = 4 << 10
 """Length below which a slice is tiny. A reader also fetches the gaps between such slices."""
 
 OVERREAD_MAX: Final = 16
-"""Most bytes that a reader fetches for each byte that it needs."""
+"""Most bytes that a reader fetches for each byte that it needs, if prefill has not packed them."""
 
-_ORIGIN: Final = np.zeros(1, np.int64)
-"""The ``rows`` of a side whose ``columns`` are whole addresses."""
+BLOCK_RANGES: Final = 1 << 16
+"""Most ranges of one plane that are sorted and joined together."""
+
+INDEXED_MAX: Final = 4096
+"""Most pages, over all planes, for which an index for each is cheaper than a list of their runs."""
 
 
 class Side(NamedTuple):
@@ -64,7 +60,7 @@ class Side(NamedTuple):
 
 
 class Paged(NamedTuple):
-    """One range of ``nbytes`` for each page, in some ``planes`` of two lattices."""
+    """One range of ``nbytes`` for each page, in some ``planes`` of two lattices of addresses."""
 
     own: Lattice
     theirs: Lattice
@@ -86,7 +82,7 @@ class Part(NamedTuple):
     own: Side
     theirs: Side
     nbytes: Integers
-    staging: Staging | None = None
+    staging: Grid | None = None
     unstaged: Iterator[Part] | None = None
     paged: Paged | None = None
     rider: Part | None = None
@@ -97,222 +93,201 @@ class Part(NamedTuple):
         own_address, own_on_device = own
         their_address, theirs_on_device = theirs
         return cls(
-            own=Side(_ORIGIN, np.array([own_address]), own_on_device),
-            theirs=Side(_ORIGIN, np.array([their_address]), theirs_on_device),
+            own=Side(ORIGIN, np.array([own_address]), own_on_device),
+            theirs=Side(ORIGIN, np.array([their_address]), theirs_on_device),
             nbytes=np.array([nbytes]),
         )
 
 
-class _Block(NamedTuple):
-    """A grid as this process sees it, with one kind of memory on each side.
+class _Runs(NamedTuple):
+    """Some pages of a grid, sorted so that the peer's form runs.
 
-    regions: the region of each of its own planes.
+    * grid: its source is this process's side, also for a read.
+    * own, theirs, nbytes: the ranges within a plane, counted from the first slice. Pages that are
+      adjacent on both sides are joined.
     """
 
-    own: Lattice
-    theirs: Lattice
-    nbytes: int
-    regions: Integers
-    own_on_device: bool
-    theirs_on_device: bool
+    grid: Grid
+    own: Integers
+    theirs: Integers
+    nbytes: Integers
 
-    def pick(
-        self, planes: slice | Integers = slice(None), pages: slice | Integers = slice(None)
-    ) -> _Block:
-        return _Block(
-            own=self.own.pick(planes, pages),
-            theirs=self.theirs.pick(planes, pages),
-            nbytes=self.nbytes,
-            regions=self.regions[planes],
-            own_on_device=self.own_on_device,
-            theirs_on_device=self.theirs_on_device,
+    @classmethod
+    def of(cls, grid: Grid) -> _Runs:
+        own, theirs, nbytes = grid
+        own_pages, their_pages, *ranges = page_runs(
+            own.pages, theirs.pages, (own.stride, theirs.stride), nbytes
         )
+        own = Lattice(own.planes, own_pages, own.stride, own.slices)
+        theirs = Lattice(theirs.planes, their_pages, theirs.stride, theirs.slices)
+        return cls(Grid(own, theirs, nbytes), *ranges)
 
-    def runs(self) -> tuple[Integers, Integers]:
-        """Return the first index and the length of each run that is contiguous on both sides."""
-        is_dense = self.own.stride == self.theirs.stride == self.nbytes
-        return _runs(is_dense, self.own.pages, self.theirs.pages)
+    @property
+    def ranges(self) -> int:
+        """The ranges in one plane."""
+        return len(self.nbytes) * len(self.grid.source.slices)
 
 
 @dataclass(frozen=True)
 class Cutter:
     """Cuts the plans for one peer.
 
-    * own, theirs: whether each region is on a GPU.
+    * own, theirs: the spaces of this process and of the peer.
     * is_read: this process is the target.
     * can_stage: it has staging buffers, which are on the GPU if any of its regions is.
     * ranges_max, bytes_max: the limits of a part that is not staged.
     """
 
-    own: NDArray[np.bool_]
-    theirs: NDArray[np.bool_]
+    own: Space
+    theirs: Space
     is_read: bool
     can_stage: bool
     ranges_max: int
     bytes_max: int
 
-    def parts(self, plan: Planned) -> Iterator[Part]:
-        """Yield all parts of a plan."""
-        if isinstance(plan, WholePlan):
-            plan = plan.in_python
-        if isinstance(plan, CompactPlan):
-            for placed in plan.grids:
-                for block in self._blocks(placed):
-                    pitch = self._pitch(block)
-                    if pitch is None:
-                        yield from self._direct(block)
-                    else:
-                        yield from self._staged(block, pitch)
-            plan = plan.rest
-        for listed in cut(plan, self.ranges_max, self.bytes_max):
-            yield from self._listed(listed)
+    def parts(self, plan: Plan) -> Iterator[Part]:
+        """Yield all parts of a plan. Each has one kind of memory on each side, as NIXL needs."""
+        grids = [grid.flipped() for grid in plan.grids] if self.is_read else plan.grids
+        paged = Plan([grid for grid in grids if not grid.is_list], self.own, self.theirs)
+        for grid in paged.by_kind():
+            for runs in self._blocks(grid, BLOCK_RANGES):
+                pitch = self._pitch(runs)
+                yield from self._direct(runs) if pitch is None else self._staged(runs.grid, pitch)
+        lists = Plan([grid for grid in grids if grid.is_list], self.own, self.theirs)
+        for window in lists.windows(self.bytes_max, self.ranges_max):
+            yield self._listed(window)
 
-    def _blocks(self, placed: Placed) -> list[_Block]:
-        """Split a grid by kind of memory, and sort its pages so that the peer's form runs."""
-        grid = placed.grid
-        own = grid.target if self.is_read else grid.source
-        theirs = grid.source if self.is_read else grid.target
-        regions = placed.target_region if self.is_read else placed.source_region
-        order = np.argsort(theirs.pages)
-        blocks = []
-        for planes, own_on_device, theirs_on_device in self._by_kind(placed):
-            whole = _Block(own, theirs, grid.nbytes, regions, own_on_device, theirs_on_device)
-            blocks.append(whole.pick(planes, order))
-        return blocks
+    def _listed(self, window: Plan) -> Part:
+        grid = window.grids[0]
+        if window.total == grid.nbytes:
+            own_start, their_start = (side.planes.item() + side.slices.item() for side in grid[:2])
+            places = self.own.place_of(own_start), self.theirs.place_of(their_start)
+            return Part.single(*places, grid.nbytes)
+        own, theirs, nbytes = window.listed()
+        own_on_device, theirs_on_device = window.kinds()
+        return Part(
+            own=Side(ORIGIN, self.own.locate(own).addresses, own_on_device),
+            theirs=Side(ORIGIN, self.theirs.locate(theirs).addresses, theirs_on_device),
+            nbytes=nbytes,
+        )
 
-    def _by_kind(self, plan: Plan | Placed) -> Iterator[tuple[Integers, bool, bool]]:
-        """Group ranges or planes, since a call of NIXL takes one kind of memory on each side.
+    def _blocks(self, grid: Grid, ranges_max: int) -> Iterator[_Runs]:
+        """Yield all planes, with so few pages that one plane keeps to the limits."""
+        fitting = min(ranges_max, self.bytes_max // grid.nbytes) // len(grid.source.slices)
+        for pages in spans(len(grid.source.pages), fitting):
+            yield _Runs.of(grid if fitting >= len(grid.source.pages) else grid.pick(pages=pages))
 
-        Yields their indices, whether our side is on a GPU, and whether the peer's is.
-        """
-        own_regions = plan.target_region if self.is_read else plan.source_region
-        their_regions = plan.source_region if self.is_read else plan.target_region
-        kinds = 0b10 * self.own[own_regions] + self.theirs[their_regions]
-        for kind in np.flatnonzero(np.bincount(kinds)).tolist():
-            yield np.flatnonzero(kinds == kind), bool(kind & 0b10), bool(kind & 0b01)
+    def _direct(self, runs: _Runs) -> Iterator[Part]:
+        """Yield parts that go straight from pool to pool."""
+        grid = runs.grid
+        pages, slices = len(grid.source.pages), len(grid.source.slices)
+        plane_bytes = pages * grid.page_bytes
+        if runs.ranges > self.ranges_max or plane_bytes > self.bytes_max:
+            if pages > 1:
+                smaller = self._blocks(grid, self.ranges_max)
+            else:
+                smaller = map(_Runs.of, grid.windows(self.bytes_max, self.ranges_max, UNLIMITED))
+            for each in smaller:
+                yield from self._direct(each)
+            return
 
-    def _listed(self, ranges: Plan) -> Iterator[Part]:
-        own = ranges.target if self.is_read else ranges.source
-        theirs = ranges.source if self.is_read else ranges.target
-        for which, own_on_device, theirs_on_device in self._by_kind(ranges):
+        own, own_on_device = _in_addresses(grid.source, self.own)
+        theirs, theirs_on_device = _in_addresses(grid.target, self.theirs)
+        own_rows, own_columns = _table(own, runs.own)
+        their_rows, their_columns = _table(theirs, runs.theirs)
+        nbytes = runs.nbytes if slices == 1 else runs.nbytes.repeat(slices)
+        is_scattered = 2 * len(nbytes) >= pages
+        is_paged = slices == 1 and (is_scattered or grid.ranges <= INDEXED_MAX)
+        planes_max = min(self.ranges_max // len(nbytes), self.bytes_max // plane_bytes)
+        for planes in spans(len(own_rows), planes_max):
             yield Part(
-                own=Side(_ORIGIN, own[which], own_on_device),
-                theirs=Side(_ORIGIN, theirs[which], theirs_on_device),
-                nbytes=ranges.nbytes[which],
+                own=Side(own_rows[planes], own_columns, own_on_device),
+                theirs=Side(their_rows[planes], their_columns, theirs_on_device),
+                nbytes=nbytes,
+                paged=Paged(own, theirs, grid.nbytes, planes) if is_paged else None,
             )
 
-    def _direct(self, whole: _Block) -> Iterator[Part]:
-        """Yield parts that go straight from pool to pool."""
-        slices = len(whole.own.slices)
-        is_scattered = slices > 1
-        if not is_scattered:
-            firsts, _ = whole.runs()
-            is_scattered = 2 * len(firsts) >= len(whole.own.pages)
-        # Adjacent pages become one range, so many more of them can be taken at once.
-        slices_max = self.ranges_max if is_scattered else PIECE_RANGES
-        pages_max = min(slices_max, self.bytes_max // whole.nbytes) // slices
-        for pages in spans(len(whole.own.pages), pages_max):
-            block = whole.pick(pages=pages)
-            firsts, counts = block.runs()
-            own_starts = block.own.pick(pages=firsts).within_plane()
-            their_starts = block.theirs.pick(pages=firsts).within_plane()
-            nbytes = (counts * block.nbytes).repeat(slices)
-            planes_max = min(self.ranges_max // len(nbytes), self.bytes_max // int(nbytes.sum()))
-            for planes in spans(len(block.regions), planes_max):
-                own_rows = block.own.planes[planes]
-                their_rows = block.theirs.planes[planes]
-                paged = None
-                if is_scattered and slices == 1:
-                    paged = Paged(block.own, block.theirs, block.nbytes, planes)
-                for columns in spans(len(nbytes), self.ranges_max):
-                    yield Part(
-                        own=Side(own_rows, own_starts[columns], block.own_on_device),
-                        theirs=Side(their_rows, their_starts[columns], block.theirs_on_device),
-                        nbytes=nbytes[columns],
-                        paged=paged,
-                    )
-
-    def _pitch(self, block: _Block) -> int | None:
+    def _pitch(self, runs: _Runs) -> int | None:
         """Return the bytes from page to page in a staging buffer, or None to go without one."""
-        own = block.own
-        theirs = block.theirs
-        are_buffers_on_device = self.own.any()
-        if not self.can_stage or block.own_on_device != are_buffers_on_device:
+        grid = runs.grid
+        theirs = grid.target
+        _, on_device = self.own.place_of(grid.source.planes.item(0))
+        are_buffers_alike = self.can_stage and on_device == self.own.has_device
+        if not (are_buffers_alike and is_worth_staging(grid, runs.ranges, 1, on_device)):
             return None
         # A writer must leave the gaps between the peer's slices alone: other ranks write there.
-        may_overread = self.is_read and block.nbytes < TINY_BYTES
-        page_bytes = len(own.slices) * block.nbytes
-        pitch_max = min(page_bytes * (OVERREAD_MAX if may_overread else 1), STAGING_BYTES)
-        span = theirs.span(block.nbytes)
-        if span > pitch_max:
+        may_overread = self.is_read and grid.nbytes < TINY_BYTES
+        pitch_max = min(grid.page_bytes * (OVERREAD_MAX if may_overread else 1), STAGING_BYTES)
+        span = theirs.span(grid.nbytes)
+        if span > pitch_max or not grid.is_even:
             return None
         # With the peer's own stride, its adjacent pages become one range.
         pitch = theirs.stride if span <= theirs.stride <= pitch_max else span
-        direct_runs, _ = block.runs()
-        staged_runs, _ = _runs(pitch == theirs.stride, theirs.pages)
-        if not is_worth_staging(
-            slice_bytes=block.nbytes,
-            plane_bytes=page_bytes * len(own.pages),
-            before=len(direct_runs) * len(own.slices),
-            after=len(staged_runs),
-            on_device=block.own_on_device,
-        ):
-            return None
-        are_slices_even = own.step is not None and theirs.step is not None
-        return pitch if are_slices_even else None
+        after = ranges_in_plane(theirs._replace(slices=ORIGIN), pitch)
+        return pitch if is_worth_staging(grid, runs.ranges, after, on_device) else None
 
-    def _staged(self, whole: _Block, pitch: int) -> Iterator[Part]:
+    def _staged(self, whole: Grid, pitch: int) -> Iterator[Part]:
         """Yield parts that each pass through one staging buffer, with pages ``pitch`` apart."""
-        span = whole.theirs.span(whole.nbytes)
-        buffer_slices = whole.theirs.slices - whole.theirs.slices[0]
-        for pages in spans(len(whole.own.pages), STAGING_BYTES // pitch):
+        span = whole.target.span(whole.nbytes)
+        buffer_slices = whole.target.slices - whole.target.slices[0]
+        for pages in spans(len(whole.source.pages), STAGING_BYTES // pitch):
             block = whole.pick(pages=pages)
-            own = block.own
-            theirs = block.theirs
-            firsts, counts = _runs(pitch == theirs.stride, theirs.pages)
-            buffer_starts = firsts * pitch
-            their_starts = theirs.pages[firsts] * theirs.stride + theirs.slices[0]
-            nbytes = (counts - 1) * pitch + span
+            theirs, theirs_on_device = _in_addresses(block.target, self.theirs)
+            buffer_pages = np.arange(len(theirs.pages))
+            *_, buffer_starts, their_starts, lengths = page_runs(
+                buffer_pages, theirs.pages, (pitch, theirs.stride), pitch
+            )
+            their_rows = theirs.planes + theirs.slices[0]
+            nbytes = lengths + (span - pitch)
 
-            plane_bytes = len(own.pages) * pitch
-            planes_max = min(len(own.planes), STAGING_BYTES // plane_bytes)
+            plane_bytes = len(buffer_pages) * pitch
+            planes_max = min(len(their_rows), STAGING_BYTES // plane_bytes)
             buffer_planes = np.arange(planes_max) * plane_bytes
-            buffer_pages = np.arange(len(own.pages))
-            for planes in spans(len(own.planes), planes_max):
-                pool = Lattice(own.planes[planes], own.pages, own.stride, own.slices)
+            for planes in spans(len(their_rows), planes_max):
+                pool = block.source._replace(planes=block.source.planes[planes])
                 rows = buffer_planes[: len(pool.planes)]
                 buffer = Lattice(rows, buffer_pages, pitch, buffer_slices)
+                staging = Grid(pool, buffer, block.nbytes)
                 yield Part(
-                    own=Side(rows, buffer_starts, block.own_on_device),
-                    theirs=Side(theirs.planes[planes], their_starts, block.theirs_on_device),
+                    own=Side(rows, buffer_starts, self.own.has_device),
+                    theirs=Side(their_rows[planes], their_starts, theirs_on_device),
                     nbytes=nbytes,
-                    staging=Staging(pool, block.regions[planes], buffer, block.nbytes),
-                    unstaged=self._direct(block.pick(planes)),
+                    staging=staging.flipped() if self.is_read else staging,
+                    unstaged=self._unstaged(block, planes),
                 )
 
+    def _unstaged(self, block: Grid, planes: slice) -> Iterator[Part]:
+        yield from self._direct(_Runs.of(block.pick(planes)))
 
-def is_worth_staging(
-    slice_bytes: int, plane_bytes: int, before: int, after: int, on_device: bool
-) -> bool:
-    """Return whether staging saves more than its extra copy costs.
 
-    before, after: the number of ranges in one plane, without and with staging.
+def _in_addresses(side: Lattice, space: Space) -> tuple[Lattice, bool]:
+    """Return a lattice with the addresses of its planes, and whether they are on a GPU."""
+    located = space.locate(side.planes)
+    return Lattice(located.addresses, side.pages, side.stride, side.slices), True in located.kinds
+
+
+def _table(side: Lattice, starts: Integers) -> tuple[Integers, Integers]:
+    """Return the rows and columns of a ``Side``, given where its runs begin within a plane."""
+    if len(side.slices) == 1:
+        # The planes are few, so numpy keeps the GIL.
+        return side.planes + side.slices, starts
+    return side.planes, (starts[:, None] + side.slices).ravel()
+
+
+def ranges_in_plane(side: Lattice, nbytes: int) -> int:
+    """Return how many separate pieces of memory one plane of a lattice has."""
+    if side.stride != nbytes:
+        return len(side.pages) * len(side.slices)
+    *_, lengths = page_runs(side.pages, side.pages, (nbytes, nbytes), nbytes)
+    return len(lengths)
+
+
+def is_worth_staging(grid: Grid, before: int, after: int, on_device: bool) -> bool:
+    """Return whether a buffer saves more than its extra copy costs.
+
+    before, after: the number of ranges in one plane, without and with it.
     """
-    gain_min = 2 if slice_bytes < TINY_BYTES else GAIN_MIN
+    gain_min = 2 if grid.nbytes < TINY_BYTES else GAIN_MIN
     saved_min = RANGES_PER_KERNEL if on_device else 0
-    are_ranges_short = plane_bytes <= SLICE_BYTES * before
+    are_ranges_short = len(grid.source.pages) * grid.page_bytes <= SLICE_BYTES * before
     return are_ranges_short and before >= after * gain_min and before - after >= saved_min
-
-
-def _runs(may_join: bool, *sides: Integers) -> tuple[Integers, Integers]:
-    """Return the first index and the length of each run of pages that are adjacent in all lists.
-
-    Without ``may_join``, each page is a run of its own.
-    """
-    is_edge = np.ones(len(sides[0]) + 1, np.bool_)
-    if may_join:
-        is_edge[1:-1] = False
-        for pages in sides:
-            is_edge[1:-1] |= pages[1:] != pages[:-1] + 1
-    edges = is_edge.nonzero()[0]
-    return edges[:-1], edges[1:] - edges[:-1]

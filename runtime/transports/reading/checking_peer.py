@@ -22,7 +22,6 @@ from kvpoll.runtime.transports.capabilities import Way
 from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import peek
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
-from kvpoll.runtime.transports.plans.compact import CompactPlan
 from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.writing.descriptors import Body
@@ -73,13 +72,10 @@ class Read(Write):
     shortest: int = 0
 
     def __post_init__(self) -> None:
-        assert isinstance(self.plan, CompactPlan)
-        grids = self.plan.grids
-        rest = self.plan.rest
-        self.regions = set(rest.source_region.tolist())
-        for placed in grids:
-            self.regions.update(placed.source_region.tolist())
-        self.shortest = min([*rest.nbytes.tolist(), *(each.grid.nbytes for each in grids)])
+        assert self.plan is not None
+        for grid in self.plan.grids:
+            self.regions.update(self.plan.source.locate(grid.source.planes).regions.tolist())
+        self.shortest = min(grid.nbytes for grid in self.plan.grids)
 
 
 class CheckingPeer(AgentPeer):
@@ -218,8 +214,8 @@ class CheckingPeer(AgentPeer):
         scratch = self.transport.sample_space(sum(samples.lengths))
         scratch_offsets = np.cumsum(lengths) - lengths
         addresses = self.space.addresses_of(offsets, regions)
-        for on_device in set(self._on_device[regions].tolist()):
-            which = self._on_device[regions] == on_device
+        for on_device in set(self.space.on_device[regions].tolist()):
+            which = self.space.on_device[regions] == on_device
             part = Part(
                 own=Side(
                     np.array([scratch.address]), scratch_offsets[which], scratch.kind == "cuda"

@@ -4,7 +4,8 @@ An offer is a frame of ``tcp/wire.py`` that holds a compact plan instead of byte
 done when decode has answered that its read has completed. A failed offer has settled at once,
 because what a late read fetches is never committed (docs/decisions/0017-fences.md). Beside GPU
 memory, ranges of host memory such as aux rows travel in ordinary frames, so the library needs to
-reach only the pages. So does whatever decode cannot read (``checking_peer.py``).
+reach only the pages. So does whatever decode cannot read (``checking_peer.py``). Many short pieces
+are offered from a buffer (``packing.py``).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import socket
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -22,18 +23,21 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.agent import Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
-from kvpoll.runtime.transports.interface import Copies, Tag
+from kvpoll.runtime.transports.gpu.bounce import Bounce
+from kvpoll.runtime.transports.interface import Copies, Tag, one_line
 from kvpoll.runtime.transports.plans.compact import (
     NO_RANGES,
+    UNLIMITED,
     CompactCopies,
-    CompactPlan,
     Grid,
-    Placed,
+    PackedGrid,
+    pack_grid,
     spans,
+    unpack_grid,
 )
-from kvpoll.runtime.transports.plans.ranges import Plan, Planned, cut
-from kvpoll.runtime.transports.plans.whole import PackedGrid, WholePlan, pack_grid, unpack_grid
+from kvpoll.runtime.transports.plans.plan import Plan
 from kvpoll.runtime.transports.reading import samples
+from kvpoll.runtime.transports.reading.packing import Packer
 from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.tcp import wire
 from kvpoll.runtime.transports.tcp.payload import Payload
@@ -46,6 +50,12 @@ from kvpoll.statemachine.decode.path_checks import next_step
 
 ITEMS_MAX: Final = 1 << 14
 """The most pages or listed ranges in one offer."""
+
+BUFFERS_MAX: Final = 2
+"""Most buffers that one peer holds: one is filled while the other is read."""
+
+UNPACKED_S: Final = 600.0
+"""How long a peer that could not read a buffer is offered only pages, which it may well reach."""
 
 PROGRESS_S: Final = 0.001
 """Interval at which an agent without a progress thread is driven while it has offers."""
@@ -104,6 +114,24 @@ class SendingPeer(TcpPeer):
 
 
 @dataclass
+class _Offered:
+    """A window that is offered.
+
+    * may_pack: it goes through a buffer, if one is free.
+    * packed: the grid that is offered in its place, once it has been gathered.
+    """
+
+    window: Plan
+    may_pack: bool = False
+    buffer: Bounce | None = None
+    packed: Grid | None = None
+
+    @property
+    def grids(self) -> Sequence[Grid]:
+        return self.window.grids if self.packed is None else [self.packed]
+
+
+@dataclass
 class _Ticket:
     """A part in flight.
 
@@ -113,7 +141,7 @@ class _Ticket:
     """
 
     write: Write
-    part: Any
+    part: Plan | _Offered
     frames: range | None
     answer: str = ""
     answered: int = 0
@@ -131,10 +159,13 @@ class _Ticket:
 class OfferPeer(SendingPeer):
     """A decode rank that reads. An unanswered offer keeps its agent from being destroyed."""
 
-    def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
+    def __init__(
+        self, transport: AgentTransport, body: Invitation, hello: Hello, packer: Packer | None
+    ) -> None:
         super().__init__(transport, body, hello)
-        self._on_host = ~self._on_device
-        self._has_gpu = bool(transport.on_device.any() or not self._on_host.all())
+        self._packer = packer
+        self._buffers_held = 0
+        self._packs_from_s = 0.0
         self._announced_agent: Agent | None = None  # The last one whose descriptor was sent.
         self._offered: dict[int, Agent] = {}  # The agent of each unanswered offer, by its number.
         self._late_until_s = 0.0
@@ -142,34 +173,36 @@ class OfferPeer(SendingPeer):
         self._samples: Samples | None = None  # Those for the offer that is being repeated.
         self._last_sampled = 0  # The number of the last offer with samples.
 
-    def frames(self, plan: Planned) -> Iterator[Any]:
-        """Yield ``CompactCopies`` to offer, and ``Plan``s whose bytes are sent."""
-        space = self._transport.space
-        if isinstance(plan, WholePlan):
-            plan = plan.in_python
-        rest = plan
-        if isinstance(plan, CompactPlan):
-            rest = plan.rest
-            for placed in plan.grids:
-                source, target, nbytes = placed.as_offsets(space)
-                for pages in spans(len(source.pages), ITEMS_MAX):
-                    grid = Grid(source.pick(pages=pages), target.pick(pages=pages), nbytes)
-                    yield CompactCopies(grids=[grid], rest=NO_RANGES)
-        for listed in cut(rest, ranges_max=ITEMS_MAX, bytes_max=plan.total):
+    def frames(self, plan: Plan) -> Iterator[Any]:
+        """Yield what is offered, and the windows whose bytes are sent."""
+        for grid in plan.grids:
+            if not grid.is_list:
+                for pages in spans(len(grid.source.pages), ITEMS_MAX):
+                    yield from self._offers(
+                        Plan([grid.pick(pages=pages)], plan.source, plan.target)
+                    )
+        lists = Plan([grid for grid in plan.grids if grid.is_list], plan.source, plan.target)
+        has_gpu = plan.source.has_device or plan.target.has_device
+        for window in lists.windows(UNLIMITED, ITEMS_MAX):
             # A link between GPUs may not reach host memory, so such ranges go over tcp.
-            is_from_host = ~self._transport.on_device[listed.source_region]
-            is_to_host = self._on_host[listed.target_region]
-            is_sent = is_from_host & is_to_host & self._has_gpu
-            for offered in listed.pick(np.flatnonzero(~is_sent)).pieces():
-                offsets = space.offsets_of(offered.source, offered.source_region)
-                yield CompactCopies(grids=[], rest=Copies(offsets, offered.target, offered.nbytes))
-            yield from listed.pick(np.flatnonzero(is_sent)).pieces()
+            if has_gpu and not any(window.kinds()):
+                yield from super().frames(window)
+            else:
+                yield _Offered(window)
 
-    def frame(
-        self, part: Plan | Placed | CompactCopies, room: Incarnation, number: int
-    ) -> list[Payload]:
-        if not isinstance(part, CompactCopies):
-            return super().frame(part, room, number)
+    def _offers(self, plan: Plan) -> Iterator[_Offered]:
+        packer = self._packer
+        if packer and clock.now_s() >= self._packs_from_s and packer.pays_for(plan.grids[0]):
+            for window in plan.windows(packer.buffer_bytes):
+                yield _Offered(window, may_pack=True)
+        else:
+            yield _Offered(plan)
+
+    def frame(self, window: Plan | _Offered, room: Incarnation, number: int) -> list[Payload]:
+        if isinstance(window, Plan):
+            return super().frame(window, room, number)
+        is_list = window.grids[0].is_list
+        source, target, nbytes = window.window.listed() if is_list else NO_RANGES
         agent = self._transport.take_agent()
         self._offered[number] = agent
         descriptor = b"" if agent is self._announced_agent else self._transport.descriptor_of[agent]
@@ -177,10 +210,10 @@ class OfferPeer(SendingPeer):
         offer = Offer(
             number=number,
             room=room,
-            source=part.rest.source.tobytes(),
-            target=part.rest.target.tobytes(),
-            nbytes=part.rest.nbytes.tobytes(),
-            grids=tuple(map(pack_grid, part.grids)),
+            source=source.tobytes(),
+            target=target.tobytes(),
+            nbytes=nbytes.tobytes(),
+            grids=() if is_list else tuple(map(pack_grid, window.grids)),
             agent=descriptor,
             samples=self._samples,
         )
@@ -188,10 +221,45 @@ class OfferPeer(SendingPeer):
 
     def begin(self, part: Any, tag: Tag) -> Any:
         assert self._current is not None
-        return _Ticket(write=self._current, part=part, frames=super().begin(part, tag))
+        try:
+            if isinstance(part, _Offered) and part.may_pack:
+                self._pack(part)
+            return _Ticket(write=self._current, part=part, frames=super().begin(part, tag))
+        except BaseException:
+            self._unpack(part)
+            raise
+
+    def _pack(self, part: _Offered) -> None:
+        """Gather a window into a buffer, if one is free. Raises Refused."""
+        assert self._packer is not None
+        if clock.now_s() < self._packs_from_s:
+            return
+        part.buffer = self._packer.take(self)
+        if part.buffer is not None:
+            self._buffers_held += 1
+            try:
+                part.packed = self._packer.pack(part.window.grids[0], part.buffer)
+            except RuntimeError as error:  # It comes from torch or the driver.
+                raise Refused(f"the ranges cannot be staged: {one_line(error)}") from None
+
+    def _unpack(self, part: Plan | _Offered) -> None:
+        """Give back the buffer of a part that has been answered, or whose write fails."""
+        if isinstance(part, _Offered) and part.buffer is not None:
+            part.buffer.give_back()
+            part.buffer = part.packed = None
+            self._buffers_held -= 1
 
     def landed(self, ticket: Any) -> bool:
         """Return whether decode has read a part. If it asks for a repetition, queue that."""
+        is_over = True
+        try:
+            is_over = self._is_read(ticket)
+        finally:
+            if is_over:
+                self._unpack(ticket.part)
+        return is_over
+
+    def _is_read(self, ticket: _Ticket) -> bool:
         if ticket.frames is None:
             if ticket.step == "fail" or self._connection is None:
                 raise Refused(f"the offer to {self._owner} was withdrawn")
@@ -211,7 +279,7 @@ class OfferPeer(SendingPeer):
     def _advance_queue(self) -> bool:
         """Repeat an offer if one waits for that, and otherwise go on with the queue."""
         if not self._repeats:
-            return super()._advance_queue()
+            return not self._awaits_own_buffer() and super()._advance_queue()
         ticket = self._repeats.popleft()
         first = self._sent + 1
         for part in self._repetition(ticket):
@@ -224,20 +292,30 @@ class OfferPeer(SendingPeer):
         self._samples = None
         return True
 
+    def _awaits_own_buffer(self) -> bool:
+        """Return whether the next part waits for an answer, which delays only this peer."""
+        if not (self._packer and self._buffers_held and self._current and self._current.is_pending):
+            return False
+        return self._buffers_held >= BUFFERS_MAX or not self._packer.has_free
+
     def _repetition(self, ticket: _Ticket) -> Iterator[Any]:
         """Return the parts that repeat an offer: its bytes, or the offer again."""
-        transport = self._transport
+        part = ticket.part
+        assert isinstance(part, _Offered), "decode has these answers only for an offer"
         if ticket.step == "send":
-            return super().frames(CompactPlan(ticket.part, transport.space, self.space))
+            if part.buffer is not None:
+                self._packs_from_s = clock.now_s() + UNPACKED_S
+                self._unpack(part)
+            return super().frames(part.window)
         # Decode takes offers in order, so samples that were sent after the refused offer serve
         # its repetition too.
         has_sampled_since = self._last_sampled > ticket.answered
         if ticket.step == "sample" and not has_sampled_since:
-            self._samples = samples.take(
-                ticket.part, transport.space, transport.regions, self._source.device
-            )
+            memory = self._packer or self._transport
+            device = None if self._source is None else self._source.device
+            self._samples = samples.take(part.grids, memory.space, memory.regions, device)
             self._last_sampled = self._sent + 1
-        return iter([ticket.part])
+        return iter([part])
 
     def _record_answers(self, answers: list[wire.Answer]) -> None:
         super()._record_answers(answers)

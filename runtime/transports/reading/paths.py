@@ -12,6 +12,7 @@ observed (``checking_peer.py``).
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import logging
 import os
@@ -31,7 +32,7 @@ from kvpoll.runtime.system.addresses import advertised, listening_host
 from kvpoll.runtime.system.graph_capture import watch_captures
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.runtime.transports.agents.agent import Agent, AgentDescriptor
-from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
+from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, register_buffer
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.capabilities import FALLBACKS, Capabilities, PathTaken, Way
 from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
@@ -45,6 +46,7 @@ from kvpoll.runtime.transports.interface import (
 )
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.offers import Invitation, OfferPeer, SendingPeer
+from kvpoll.runtime.transports.reading.packing import Packer
 from kvpoll.runtime.transports.reading.reads import Reader
 from kvpoll.runtime.transports.writing.descriptors import (
     Body,
@@ -57,6 +59,7 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
 
 GPU_ONLY: Final = "reaches_only_gpu_memory"
+PACKS: Final = "packs"
 MACHINE: Final = "machine="
 """Features in a prefill rank's registration."""
 
@@ -109,6 +112,8 @@ class TwoPathTransport(AgentTransport):
     * reads: True reads from every prefill, and False from none.
     * keep_mappings: False maps no memory that the library would never release.
     * tcp_fallback: False fails a request whose KV the library cannot read.
+    * copy_kernel: see ``PostingTransport``.
+    * packer: on prefill, if decode can read its staging buffers.
     """
 
     keeps_mappings = True
@@ -119,6 +124,8 @@ class TwoPathTransport(AgentTransport):
     """Why a mapping would leak, if it would. Decode then maps no memory."""
     has_detour = False
     """Decode can fall back to a reading agent that maps nothing, and goes through a NIC."""
+    has_short_pages = False
+    """Decode's pool has many short pages. It is set before ``register``."""
     stages_writes = False
     """Even with a NIC, the library may place a peer's write by a copy that it queues on the GPU."""
 
@@ -133,10 +140,12 @@ class TwoPathTransport(AgentTransport):
         reads: bool | None,
         keep_mappings: bool | None = None,
         tcp_fallback: bool | None = None,
+        copy_kernel: bool | int = False,
     ) -> None:
         # This comes first, because ``close`` needs it even if the constructor raises.
         self.reader: Reader | None = None
-        super().__init__(node, epoch, wake, on_death)
+        super().__init__(node, epoch, wake, on_death, copy_kernel)
+        self.packer: Packer | None = None
         switches = {
             "fence": fence,
             "reads": reads,
@@ -209,6 +218,10 @@ class TwoPathTransport(AgentTransport):
         """Return why prefill should send the bytes, although decode could read them; or None."""
         return None
 
+    @property
+    def _is_free_to_send(self) -> bool:
+        return self.may_send and not self.always_reads and self._mapper is None
+
     def _data_address(self, advertised: str) -> str:
         """Return where decode takes offers and the fallback's bytes, given its usual address."""
         return advertised
@@ -266,6 +279,26 @@ class TwoPathTransport(AgentTransport):
             self._prepare_reads(regions, generation)
         return body
 
+    def _make_buffers(self, regions: Sequence[Region]) -> None:
+        super()._make_buffers(regions)
+        # NVLink between machines reaches only fabric memory, which these buffers are not.
+        mapper = self._find_mapper(regions)
+        is_readable = mapper is None or not mapper.crosses_machines
+        if self.bounces is not None and is_readable and not self.is_written_to:
+            # Without the buffers, the pages are offered as they lie.
+            with contextlib.suppress(TransportError, RuntimeError, MemoryError):
+                packer = Packer(self.bounces, regions)
+                for buffer in packer.buffers:
+                    register_buffer(self.agent, buffer)
+                self.packer = packer
+
+    def _described(self, agent: Agent, regions: Sequence[Region]) -> Sequence[Region]:
+        if self.packer is None:
+            return regions
+        for buffer in self.packer.buffers:
+            register_buffer(agent, buffer)
+        return self.packer.regions
+
     def _prepare_reads(self, regions: Sequence[Region], generation: int) -> None:
         """Make a new generation ready to read, before a request can use it."""
         self._prepare_transfers(self.agents[generation])
@@ -275,8 +308,8 @@ class TwoPathTransport(AgentTransport):
             # A fence must also know of the captures that have begun before it.
             watch_captures(torch_with_cuda("CUDA memory").cuda.CUDAGraph)
         # GPU memory is also read without a mapper, from a prefill with a larger TP size.
-        may_need_reads = self.always_reads or self._mapper is not None or self.on_device.any()
-        takes_offers = may_need_reads or self._write_hazard() is not None
+        may_need_reads = self.always_reads or self._mapper is not None or self.space.has_device
+        takes_offers = may_need_reads or self.has_short_pages or self._write_hazard() is not None
         if self._may_read and self.pinned is not None and takes_offers:
             self._start_reader(regions)
         elif not self.reaches_host:
@@ -345,7 +378,8 @@ class TwoPathTransport(AgentTransport):
     @property
     def features(self) -> tuple[str, ...]:
         """What a prefill rank adds to its registration."""
-        return (machine(),) if self.reaches_host else (machine(), GPU_ONLY)
+        marks = {GPU_ONLY: not self.reaches_host, PACKS: self.packer is not None and self.links}
+        return (machine(), *(mark for mark, holds in marks.items() if holds))
 
     def mapped_by(self, features: Sequence[str]) -> str | None:
         """Return how a prefill rank with these features could map this memory, or None."""
@@ -359,6 +393,11 @@ class TwoPathTransport(AgentTransport):
     def writer_hazard(self, features: Sequence[str]) -> str | None:
         """Return why a prefill rank with these features should not write to this rank, or None."""
         return None
+
+    def gains_by_packing(self, features: Sequence[str]) -> bool:
+        """Return whether such a prefill rank should pack or send this rank's short pages."""
+        can_read_packed = PACKS in features and bool(self.links)
+        return self.has_short_pages and (can_read_packed or self._reason_to_send() is not None)
 
     # -- decode
 
@@ -387,7 +426,7 @@ class TwoPathTransport(AgentTransport):
             port=receiver.port,
             cookie=receiver.secret_of(node),
             sizes=self.space.sizes.tolist(),
-            on_device=tuple(np.flatnonzero(self.on_device).tolist()),
+            on_device=tuple(np.flatnonzero(self.space.on_device).tolist()),
             proves=reason_to_send is None,
         )
         return encode(self._invitation_name, invitation)
@@ -486,7 +525,9 @@ class TwoPathTransport(AgentTransport):
                 f"{self.name}: to be offered, each region of GPU memory must keep its tensor"
             )
         hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer_id)
-        return (OfferPeer if body.proves else SendingPeer)(self, body, hello)
+        if body.proves:
+            return OfferPeer(self, body, hello, self.packer)
+        return SendingPeer(self, body, hello)
 
 
 def _is_allowed(option: bool | None) -> bool:

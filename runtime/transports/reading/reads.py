@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
-from kvpoll.runtime.transports.plans.compact import CompactPlan
+from kvpoll.runtime.transports.plans.plan import planned
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.checking_peer import CheckingPeer, Read, ReadSource
 from kvpoll.runtime.transports.reading.offers import Offer
@@ -124,7 +124,7 @@ class Reader:
             copies = offer.copies()
             if not 0 < copies.total <= self._space.total:
                 raise ValueError(f"an offer of {copies.total} bytes")
-            plan = CompactPlan(copies, peer.space, self._space)
+            plan = planned(copies, peer.space, self._space)
             identity = None
             if offer.samples is not None:
                 identity = (offer.room, hash((offer.target, offer.grids)))

@@ -8,6 +8,7 @@ is read back is KV from a random page of the offer, and not a number of kvpoll's
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +16,7 @@ import numpy as np
 from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
 from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, peek
 from kvpoll.runtime.transports.interface import Region
-from kvpoll.runtime.transports.plans.compact import CompactCopies
+from kvpoll.runtime.transports.plans.compact import Grid
 from kvpoll.runtime.transports.plans.ranges import Space
 
 # Engines seed the shared generator, and drawing from it would change their results.
@@ -38,10 +39,10 @@ class Samples(NamedTuple):
 
 
 def take(
-    copies: CompactCopies, space: Space, regions: tuple[Region, ...], device: CudaDevice | None
+    grids: Sequence[Grid], space: Space, regions: tuple[Region, ...], device: CudaDevice | None
 ) -> Samples:
-    """Take one sample from each region that these copies read."""
-    candidates = _candidates(copies)
+    """Take one sample from each region that these grids read."""
+    candidates = _candidates(grids)
     _random.shuffle(candidates)
     starts, sizes = np.array(candidates).T
     indices = space.regions_of("source", starts, sizes).tolist()
@@ -58,10 +59,10 @@ def take(
     return Samples(offsets=offsets, lengths=lengths, content=peek(pieces, device))
 
 
-def _candidates(copies: CompactCopies) -> list[tuple[int, int]]:
-    """Return offset and length of each listed range, and of a random page in each plane."""
-    ranges = list(zip(copies.rest.source.tolist(), copies.rest.nbytes.tolist(), strict=True))
-    for grid in copies.grids:
+def _candidates(grids: Sequence[Grid]) -> list[tuple[int, int]]:
+    """Return offset and length of a range of a random page in each plane."""
+    ranges = []
+    for grid in grids:
         planes, pages, stride, slices = grid.source
         for plane in planes:
             page = pages[_random.randrange(len(pages))]

@@ -7,20 +7,17 @@ shared. Prefill only writes, so it listens nowhere.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Any, Final
 
-import numpy as np
-
-from kvpoll.runtime.transports.gpu.bounce import BOUNCE_BYTES, Bounces, gpu_parts
+from kvpoll.runtime.transports.gpu.bounce import BOUNCE_BYTES, Bounces
 from kvpoll.runtime.transports.interface import Copies, Region, Tag, Wake
-from kvpoll.runtime.transports.plans.compact import NO_RANGES, CompactCopies, Placed
-from kvpoll.runtime.transports.plans.memcpy import ADDRESSES
-from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space
-from kvpoll.runtime.transports.plans.whole import planned
+from kvpoll.runtime.transports.plans.compact import CompactCopies
+from kvpoll.runtime.transports.plans.plan import Plan, checked
 from kvpoll.runtime.transports.shm import wire as shm_wire
 from kvpoll.runtime.transports.shm.transport import ShmTransport
-from kvpoll.runtime.transports.shm.writer import PIECE_RANGES, ShmPeer, pieces
+from kvpoll.runtime.transports.shm.writer import ShmPeer, pieces
 from kvpoll.runtime.transports.tcp import transport as tcp
 from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.runtime.transports.writing.descriptors import Body, Hello, decode, is_descriptor_of
@@ -43,34 +40,30 @@ class GatheringPeer(ShmPeer):
         node: str,
         epoch: int,
     ) -> None:
-        super().__init__(owner, ADDRESSES, writes, node, epoch)
+        super().__init__(owner, bounces.space, writes, node, epoch)
         self._bounces = bounces
-        self._cut = self._buffer_sized_parts
+        self._cut = lambda plan: plan.windows(BOUNCE_BYTES)
 
-    def _buffer_sized_parts(self, plan: Planned) -> Iterator[Any]:
-        is_shared = np.array(self.descriptor.shared)
-        return gpu_parts(plan, self._bounces.on_device, is_shared, PIECE_RANGES, BOUNCE_BYTES)
-
-    def begin(self, part: Any, tag: Tag) -> None:
+    def begin(self, part: Plan, tag: Tag) -> None:
+        from_device, _ = part.kinds()
+        if not from_device:
+            self._place(checked(part.grids, part.source, self.space), tag)
+            return
         try:
             with self._bounces.borrowed() as bounce:
                 finish_copy = bounce.start_copy(part, gathers=True)
                 finish_copy()
-                for piece in pieces(self._from_buffer(part, bounce.region.address)):
-                    super().begin(piece, tag)
-                    if self._current is None or not self._current.is_pending:
-                        return
+                offsets = accumulate((grid.total for grid in part.grids), initial=0)
+                grids = [grid.scattered(at) for grid, at in zip(part.grids, offsets, strict=False)]
+                self._place(checked(grids, bounce.space, self.space), tag)
         except RuntimeError as error:  # It comes from torch or the driver.
             raise Refused(f"the copy from the GPU failed: {error}") from None
 
-    def _from_buffer(self, part: Plan | Placed, address: int) -> Planned:
-        """The plan that copies a gathered part into the owner's pool."""
-        buffer = Space([part.total], [address])
-        if isinstance(part, Placed):
-            grid = part.grid._replace(source=part.staging(is_source=True).buffer)
-            return planned(CompactCopies([grid], NO_RANGES), buffer, self.space)
-        offsets = np.cumsum(part.nbytes) - part.nbytes
-        return planned(Copies(offsets, part.target, part.nbytes), buffer, self.space)
+    def _place(self, from_host: Plan, tag: Tag) -> None:
+        for piece in pieces(from_host):
+            super().begin(piece, tag)
+            if self._current is None or not self._current.is_pending:
+                return
 
 
 class ShmOrTcpWriter(PostingTransport[Peer[Any, Any]]):
@@ -79,14 +72,16 @@ class ShmOrTcpWriter(PostingTransport[Peer[Any, Any]]):
     name: the configured transport, "shm" or "tcp".
     """
 
-    def __init__(self, name: str, node: str, epoch: int, wake: Wake) -> None:
+    def __init__(
+        self, name: str, node: str, epoch: int, wake: Wake, copy_kernel: bool | int = False
+    ) -> None:
         self.name = name
         self.caps = FOLLOWED[name].caps._replace(memory=frozenset({"host", "cuda"}))
-        super().__init__(node, epoch, wake)
+        super().__init__(node, epoch, wake, copy_kernel)
         self._writer_id = os.urandom(8)
 
     def _export(self, regions: Sequence[Region]) -> Body:
-        self._bounces = Bounces(regions)
+        self._bounces = self._make_bounces(regions)
         return Body(self.node, self.epoch)
 
     def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:

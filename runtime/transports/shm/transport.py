@@ -44,10 +44,11 @@ WHY_NOT_COMPILED: Final = (
 
 
 class ShmTransport(PostingTransport[ShmPeer]):
-    """The shared-memory transport, as writer, owner or both. It has no options.
+    """The shared-memory transport, as writer, owner or both.
 
-    node, epoch: the name and the process instance of this rank. wake, on_death: callbacks; see
-    ``interface``.
+    * node, epoch: the name and the process instance of this rank.
+    * wake, on_death: callbacks; see ``interface``.
+    * copy_kernel: for an endpoint whose memory is on a GPU, which then goes through ``or_tcp.py``.
     """
 
     name = "shm"
@@ -60,8 +61,10 @@ class ShmTransport(PostingTransport[ShmPeer]):
     form = Descriptor
     allocate = staticmethod(allocate)
 
-    def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
-        super().__init__(node, epoch, wake)
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, *, copy_kernel: bool | int = False
+    ) -> None:
+        super().__init__(node, epoch, wake, copy_kernel)
         self._on_death = on_death
         self._listener: Listener | None = None
 

@@ -1,7 +1,7 @@
 """The writer's side of shm: it maps an owner's pool and copies into it.
 
 A short write is copied by the thread that posts it; a long one by the thread for that owner, in one
-native call (``plans/whole.py``). Between pieces of a few MiB, that call checks whether the write
+native call (``plans/plan.py``). Between pieces of a few MiB, that call checks whether the write
 has failed, and less often whether the owner has exited. So an aborted write stops within one piece.
 """
 
@@ -17,15 +17,13 @@ from collections.abc import Iterator
 from typing import Final
 
 import msgspec
-import numpy as np
 
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.interface import Copies, Tag, TransportError
 from kvpoll.runtime.transports.plans.compact import CompactCopies
-from kvpoll.runtime.transports.plans.memcpy import copy
-from kvpoll.runtime.transports.plans.ranges import BadRange, Plan, Planned, Space, cut
-from kvpoll.runtime.transports.plans.whole import WholePlan
+from kvpoll.runtime.transports.plans.plan import Plan, planned
+from kvpoll.runtime.transports.plans.ranges import BadRange, Space
 from kvpoll.runtime.transports.shm.memory import Mapping
 from kvpoll.runtime.transports.shm.wire import BYE, FILES_MAX, MESSAGE_MAX, Answer, Descriptor
 from kvpoll.runtime.transports.writing.descriptors import Hello, try_decode
@@ -44,11 +42,9 @@ _ANSWER_LIMIT_S: Final = 30.0
 """Longest wait for the answer to a hello. It can be long, since heartbeats detect a lost owner."""
 
 
-def pieces(plan: Planned) -> Iterator[Plan | WholePlan]:
+def pieces(plan: Plan) -> Iterator[Plan]:
     """Cut a plan into the pieces that are copied in one call each."""
-    if isinstance(plan, WholePlan):
-        return plan.until_taken()
-    return cut(plan, PIECE_RANGES, PIECE_BYTES)
+    return plan.until_taken() if plan.is_native else plan.windows(PIECE_BYTES, PIECE_RANGES)
 
 
 class _Pool:
@@ -88,7 +84,7 @@ class _Pool:
         self.connection.close()
 
 
-class ShmPeer(Peer[Plan | WholePlan, None]):
+class ShmPeer(Peer[Plan, None]):
     """One owner as its writer sees it, and the mapping of its pool while there is one.
 
     source: the writer's own regions.
@@ -111,9 +107,12 @@ class ShmPeer(Peer[Plan | WholePlan, None]):
         self._pool: _Pool | None = None
         self._placing = threading.Lock()
 
-    def check(self, plan: Planned) -> None:
+    def check(self, plan: Plan) -> None:
         shared = self.descriptor.shared
-        if not all(shared) and not np.asarray(shared)[plan.target_region].all():
+        if all(shared):
+            return
+        located = (self.space.locate(grid.target.planes) for grid in plan.grids)
+        if not all(shared[region] for each in located for region in each.regions.tolist()):
             owner = self.descriptor.node
             raise BadRange(
                 f"a region of {owner} is not shared memory: "
@@ -126,16 +125,23 @@ class ShmPeer(Peer[Plan | WholePlan, None]):
         Returns False, with nothing placed, if the write is too large, must queue behind another, or
         cannot be made.
         """
-        if self._queue or self._current or isinstance(copies, CompactCopies):
-            return False
-        if len(copies.nbytes) > AT_ONCE_RANGES or copies.total > AT_ONCE_BYTES:
+        if self._queue or self._current:
             return False
         # Without the lock, the peer's thread could unmap the pool during the copy.
         with self._placing:
             pool = self._pool
             if pool is None or not pool.is_all_shared or self._end_reason is not None:
                 return False
-            return copy(copies, self._source, pool.space, is_long=False)
+            grids, rest = copies if isinstance(copies, CompactCopies) else ((), copies)
+            if sum([grid.ranges for grid in grids]) + len(rest.nbytes) > AT_ONCE_RANGES:
+                return False
+            try:
+                plan = planned(copies, self._source, pool.space)
+            except BadRange:
+                return False
+            if plan.total <= AT_ONCE_BYTES:
+                plan.copy(is_long=False)
+            return plan.total <= AT_ONCE_BYTES
 
     # -- the thread
 
@@ -147,7 +153,7 @@ class ShmPeer(Peer[Plan | WholePlan, None]):
             except (TransportError, OSError) as error:
                 raise Refused(f"{self._owner} cannot be reached: {error}") from None
 
-    def begin(self, part: Plan | WholePlan, tag: Tag) -> None:
+    def begin(self, part: Plan, tag: Tag) -> None:
         """Copy one part."""
         assert self._pool is not None
         try:
@@ -161,18 +167,14 @@ class ShmPeer(Peer[Plan | WholePlan, None]):
             self._stop_accepting(f"{self._owner} has ended")
             raise Refused(f"{self._owner} has ended")
 
-    def _copy(self, part: Plan | WholePlan, pool: _Pool) -> bool:
+    def _copy(self, part: Plan, pool: _Pool) -> bool:
         """Copy a part. Returns False if the owner has ended."""
-        if isinstance(part, WholePlan):
+        if part.is_native:
             assert self._current is not None
-            return part.copy(pool.space, pool.connection, self._current.stop)
+            return part.copy_watching(pool.space, pool.connection, self._current.stop)
         if not pool.has_owner():
             return False
-        copies = Copies(
-            self._source.offsets_of(part.source, part.source_region), part.target, part.nbytes
-        )
-        if not copy(copies, self._source, pool.space, is_long=True):
-            raise Refused("a range is in no registered region")
+        Plan(part.grids, part.source, pool.space).copy(is_long=True)
         return True
 
     def interrupt(self, reason: str) -> bool:

@@ -23,6 +23,7 @@ import select
 import socket
 import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -32,13 +33,13 @@ import numpy as np
 from kvpoll.runtime.system import clock, threads
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.system.port_limits import TCP, ConnectionLimit, client_host, listen_for_requests
-from kvpoll.runtime.transports.gpu.bounce import Bounces, is_strided
+from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError, one_line
-from kvpoll.runtime.transports.plans.compact import CompactCopies, Grid, place
-from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Space
-from kvpoll.runtime.transports.plans.whole import PackedGrid, unpack_grid
+from kvpoll.runtime.transports.plans.compact import CompactCopies, Grid, PackedGrid, unpack_grid
+from kvpoll.runtime.transports.plans.plan import checked, planned
+from kvpoll.runtime.transports.plans.ranges import Integers, Space
 from kvpoll.runtime.transports.tcp import wire
-from kvpoll.runtime.transports.tcp.payload import GpuPayload, Payload
+from kvpoll.runtime.transports.tcp.payload import Payload
 from kvpoll.runtime.transports.tcp.wire import MESSAGE_BYTES_MAX, Answer, Frame, pack, tune
 from kvpoll.runtime.transports.writing.descriptors import (
     BAD_HELLO,
@@ -370,11 +371,8 @@ class Lane(ABC):
     def _checked_grid(self, packed: PackedGrid) -> Grid:
         """Unpack a grid. Raises ValueError unless strided copies can fill it."""
         grid = unpack_grid(packed)
-        if not (
-            grid.is_well_formed
-            and is_strided(grid)
-            and grid.ranges * grid.nbytes <= self._receiver.space.total
-        ):
+        is_valid = grid.is_well_formed and wire.fits_frame(grid)
+        if not is_valid or grid.total > self._receiver.space.total:
             raise ValueError("the frame's grid is malformed")
         return grid
 
@@ -452,40 +450,44 @@ class ReceivingLane(Lane):
         super().__init__(receiver, connection)
         self._bounces = bounces
 
-    def _payload(self, ranges: Copies | Grid, regions: Integers) -> Payload:
+    def _payloads(self, ranges: Copies | Grid, regions: Integers) -> list[Payload]:
+        """Return where a frame's bytes go, in their order. Raises Invalid."""
         space = self._receiver.space
-        bounces = self._bounces
-        if isinstance(ranges, Grid):
-            try:
-                arriving_bytes = Space([ranges.ranges * ranges.nbytes])
-                placed = place(ranges, source=arriving_bytes, target=space)
-            except ValueError as error:
-                raise Invalid("bad_range", error) from None
-            if bounces is None or not bounces.on_device[placed.target_region].all():
-                raise Invalid("bad_range", "a grid for host memory")
-            return GpuPayload(placed, bounces)
-        addresses = space.addresses_of(ranges.target, regions)
-        if bounces is not None and bounces.touch_device(regions):
-            # Only the target of this plan is used.
-            return GpuPayload(Plan(addresses, addresses, ranges.nbytes, regions, regions), bounces)
-        return Payload(addresses, ranges.nbytes)
+        if isinstance(ranges, Copies) and not (space.has_device and space.on_device[regions].any()):
+            return [Payload(space.addresses_of(ranges.target, regions), ranges.nbytes)]
+        # The plan's source is the stream.
+        try:
+            if isinstance(ranges, Grid):
+                plan = checked([ranges.scattered()], Space([ranges.total]), space)
+                if False in space.locate(ranges.target.planes).kinds:
+                    raise ValueError("a grid for host memory")
+            else:
+                offsets = np.cumsum(ranges.nbytes) - ranges.nbytes
+                plan = planned(ranges._replace(source=offsets), Space([ranges.total]), space)
+        except ValueError as error:
+            raise Invalid("bad_range", error) from None
+        assert self._bounces is not None
+        return Payload.arriving(plan, self._bounces)
 
     def _place(
         self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None
     ) -> str | None:
-        payload = self._payload(ranges, regions)
-        while payload.left:
+        payloads = deque(self._payloads(ranges, regions))
+        while payloads:
             with self._gate:
                 # Clearing the flag after the check could erase the signal of a revocation.
                 self._stop[0] = 0
                 if room is None or not self._may_place(room):
                     break
-                payload.move(self._connection, sends=False, stop=self._stop)
-            if payload.left:
+                if payloads[0].left:
+                    payloads[0].move(self._connection, sends=False, stop=self._stop)
+            if payloads[0].left:
                 # Waiting with the gate held would let a stalled writer block ``revoke``.
                 self._wait(wire.STALL_S)
+            else:
+                payloads.popleft()
         # The next frame begins only behind the bytes that were not placed.
-        left = payload.left
+        left = sum(payload.left for payload in payloads)
         while left:
             left -= self._receive(_DISCARD_BUFFER[: min(left, len(_DISCARD_BUFFER))], wire.STALL_S)
-        return REVOKED if payload.left or room is None else None
+        return REVOKED if payloads else None

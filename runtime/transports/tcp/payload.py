@@ -7,15 +7,16 @@ import socket
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from itertools import groupby
 from typing import Final
 
 import numpy as np
 
 from kvpoll.runtime.transports.gpu.bounce import BOUNCE_BYTES, Bounce, Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import Wait
-from kvpoll.runtime.transports.plans.compact import Placed
 from kvpoll.runtime.transports.plans.memcpy import stream
-from kvpoll.runtime.transports.plans.ranges import Integers, Plan, cut
+from kvpoll.runtime.transports.plans.plan import Plan
+from kvpoll.runtime.transports.plans.ranges import Integers
 
 _FEW: Final = 4096
 """Most lengths to add up in Python.
@@ -47,18 +48,35 @@ class Payload:
 
     @staticmethod
     def framed(
-        head: bytes, part: Plan | Placed | None = None, bounces: Bounces | None = None
+        head: bytes, window: Plan | None = None, bounces: Bounces | None = None
     ) -> list[Payload]:
-        """Return a message and the source ranges behind it. Host memory joins it in one payload."""
+        """Return a message and a window's source behind it. Host memory joins it in one payload."""
         memory = np.frombuffer(head, np.uint8)
         address = np.array([memory.ctypes.data])
         nbytes = np.array([len(head)])
-        if part is not None and bounces is not None and bounces.touch_device(part.source_region):
-            return [Payload(address, nbytes, keep=memory), GpuPayload(part, bounces)]
-        if isinstance(part, Plan):
-            address = _joined(address, part.source)
-            nbytes = _joined(nbytes, part.nbytes)
-        return [Payload(address, nbytes, keep=memory)]
+        if window is None:
+            return [Payload(address, nbytes, keep=memory)]
+        from_device, _ = window.kinds()
+        if from_device:
+            assert bounces is not None
+            behind = GpuPayload(window.windows(BOUNCE_BYTES), bounces)
+            return [Payload(address, nbytes, keep=memory), behind]
+        source, _, lengths = window.listed()
+        addresses = window.source.locate(source).addresses
+        return [Payload(_joined(address, addresses), _joined(nbytes, lengths), keep=memory)]
+
+    @staticmethod
+    def arriving(plan: Plan, bounces: Bounces) -> list[Payload]:
+        """Return the target of a plan, whose bytes arrive in its order."""
+        payloads: list[Payload] = []
+        for (_, to_device), windows in groupby(plan.windows(BOUNCE_BYTES), Plan.kinds):
+            if to_device:
+                payloads.append(GpuPayload(windows, bounces))
+                continue
+            for window in windows:
+                _, target, lengths = window.listed()
+                payloads.append(Payload(plan.target.locate(target).addresses, lengths))
+        return payloads
 
     @property
     def left(self) -> int:
@@ -71,23 +89,18 @@ class Payload:
 
 
 class GpuPayload(Payload):
-    """A part that touches GPU memory, and passes through bounce buffers window by window.
+    """GPU memory, which passes through bounce buffers window by window.
 
-    A *window* is as much of the part as fits into one buffer. If a second buffer is free, the GPU
-    works on one while the socket has the other. Buffers are held only during one call of ``move``,
-    so a peer that stalls keeps none.
+    Each window fits into one buffer. If a second buffer is free, the GPU works on one while the
+    socket has the other. Buffers are held only during one call of ``move``, so a peer that stalls
+    keeps none.
     """
 
-    def __init__(self, part: Plan | Placed, bounces: Bounces) -> None:
-        self.total = part.total
+    def __init__(self, windows: Iterable[Plan], bounces: Bounces) -> None:
+        self._windows = deque(windows)
+        self.total = sum(window.total for window in self._windows)
         self.done = 0
         self._bounces = bounces
-        windows = (
-            part.blocks(BOUNCE_BYTES)
-            if isinstance(part, Placed)
-            else cut(part, len(part.nbytes), BOUNCE_BYTES)
-        )
-        self._windows = deque[Plan | Placed](windows)
         self._within = 0  # The bytes of the first window that have been moved.
         self._kept = bytearray()  # Those bytes, if they were received in earlier calls.
 

@@ -25,15 +25,14 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
-import numpy as np
 
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import WILDCARDS, listening_host, parse_host, resolve_all
 from kvpoll.runtime.system.forks import keep_from_children
-from kvpoll.runtime.transports.gpu.bounce import Bounces, gpu_parts
+from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.interface import (
     Allows,
     Caps,
@@ -43,9 +42,9 @@ from kvpoll.runtime.transports.interface import (
     TransportError,
     Wake,
 )
-from kvpoll.runtime.transports.plans.compact import Grid, Placed
-from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
-from kvpoll.runtime.transports.plans.whole import WholePlan, pack_grid
+from kvpoll.runtime.transports.plans.compact import Grid, pack_grid
+from kvpoll.runtime.transports.plans.plan import Plan
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.properties import Properties
 from kvpoll.runtime.transports.tcp import wire
 from kvpoll.runtime.transports.tcp.owner import Lane, Receiver, ReceivingLane
@@ -61,8 +60,7 @@ FRAME_BYTES: Final = 16 << 20
 """Usual limit of a frame. A write above it is *long*, and uses two connections."""
 
 LONG_FRAME_BYTES: Final = 64 << 20
-RANGES_MAX: Final = 1 << 15
-"""Limits of any frame."""
+"""Limit of any frame with bytes."""
 
 FRAMES_MAX: Final = 1024
 """Most parts that may await an answer on one connection."""
@@ -87,25 +85,25 @@ _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 """The value of SO_LINGER with which a close resets the connection."""
 
 
-def _frame_limits(plan: Planned) -> tuple[int, int]:
+def _frame_limits(plan: Plan) -> tuple[int, int]:
     """Return the most ranges and bytes of a frame.
 
     A long write has longer frames, because each costs the owner some waits for the GIL.
     """
-    return RANGES_MAX, min(max(FRAME_BYTES, plan.total // 4), LONG_FRAME_BYTES)
+    return wire.RANGES_MAX, min(max(FRAME_BYTES, plan.total // 4), LONG_FRAME_BYTES)
 
 
 class _SharedFrames:
     """The frames of one write, which two threads take in turns."""
 
-    def __init__(self, frames: Iterator[Plan | Placed | WholePlan]) -> None:
+    def __init__(self, frames: Iterator[Plan]) -> None:
         self._frames = frames
         self._lock = threading.Lock()
 
     def __iter__(self) -> _SharedFrames:
         return self
 
-    def __next__(self) -> Plan | Placed | WholePlan:
+    def __next__(self) -> Plan:
         with self._lock:
             return next(self._frames)
 
@@ -118,30 +116,29 @@ class _Silent(_Lost):
     """The owner has not answered in time."""
 
 
-class TcpPeer(Peer[Plan | Placed | WholePlan, range]):
+class TcpPeer(Peer[Plan, range]):
     """An owner, and the connection to it while there is one.
 
     A part is one frame, or a whole plan from which native code sends many. Its ticket is the
     numbers of its frames.
 
-    source: the ``Bounces`` of the writer's memory. cuda_ipc gives its ``Space`` instead.
+    source: the buffers for the writer's GPU memory, if its bytes are sent.
     """
 
     def __init__(
-        self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites
+        self, owner: wire.Descriptor, hello: Hello, source: Bounces | None, writes: PostedWrites
     ) -> None:
         super().__init__(
             name=f"kvpoll-tcp-to-{owner.node}",
             owner=str(owner),
             writes=writes,
-            space=Space(owner.sizes),
+            space=Space(owner.sizes, on_device=owner.on_device),
             parts=self.frames,
             depth=FRAMES_MAX,
         )
         self._descriptor = owner
         self._hello = hello
         self._source = source
-        self._on_device = np.isin(np.arange(len(owner.sizes)), owner.on_device)
         # Only the thread touches what follows.
         self._connection: socket.socket | None = None
         self._sent = 0  # The number of the last frame. It goes on across connections.
@@ -152,22 +149,32 @@ class TcpPeer(Peer[Plan | Placed | WholePlan, range]):
         self._lost_through = 0
         self._lost_reason = ""
 
-    def frames(self, plan: Planned) -> Iterator[Plan | Placed | WholePlan]:
-        """The parts of a write. GPU memory goes frame by frame, through bounce buffers."""
-        if self._source.device is not None:
-            return gpu_parts(plan, self._source.on_device, self._on_device, *_frame_limits(plan))
-        if isinstance(plan, WholePlan):
+    def frames(self, plan: Plan) -> Iterator[Plan]:
+        """The parts of a write. One that touches a GPU goes window by window."""
+        if plan.is_native and not (plan.source.has_device or plan.target.has_device):
             return plan.until_taken()
-        return cut(plan, *_frame_limits(plan))
+        ranges_max, bytes_max = _frame_limits(plan)
 
-    def frame(self, part: Plan | Placed, room: Incarnation, number: int) -> list[Payload]:
+        def is_never_listed(grid: Grid) -> bool:
+            from_device, _ = plan.kinds(grid)
+            return from_device and self._takes_grid(grid)
+
+        return plan.windows(bytes_max, ranges_max, is_never_listed)
+
+    def _takes_grid(self, grid: Grid) -> bool:
+        """Return whether the owner takes this in place of a list of its ranges."""
+        _, to_device = self.space.place_of(grid.target.planes.item(0))
+        return to_device and wire.fits_frame(grid)
+
+    def frame(self, window: Plan, room: Incarnation, number: int) -> list[Payload]:
         """A frame, and the pages that follow it."""
-        if isinstance(part, Placed):
-            grid = Grid(part.staging(is_source=True).buffer, part.grid.target, part.grid.nbytes)
-            frame = wire.Frame(number, room, target=b"", nbytes=b"", grid=pack_grid(grid))
+        grid = window.grids[0]
+        if self._takes_grid(grid):
+            frame = wire.Frame(number, room, b"", b"", grid=pack_grid(grid.scattered()))
         else:
-            frame = wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes())
-        return Payload.framed(wire.pack(frame), part, self._source)
+            _, target, nbytes = window.listed()
+            frame = wire.Frame(number, room, target.tobytes(), nbytes.tobytes())
+        return Payload.framed(wire.pack(frame), window, self._source)
 
     # -- the thread
 
@@ -181,11 +188,11 @@ class TcpPeer(Peer[Plan | Placed | WholePlan, range]):
             except (OSError, BadInput, _Lost) as error:  # No byte of a page has been sent.
                 raise Refused(f"{self._owner} cannot be reached: {error}") from None
 
-    def begin(self, part: Plan | Placed | WholePlan, tag: Tag) -> range:
+    def begin(self, part: Plan, tag: Tag) -> range:
         """Send a part's frames to their end, and return their numbers."""
         assert self._connection is not None
         first = self._sent + 1
-        if isinstance(part, WholePlan):
+        if isinstance(part, Plan) and part.is_native:
             out = self._send_whole(self._connection, part, tag.incarnation)
         else:
             out = self._send_frame(part, tag.incarnation)
@@ -193,7 +200,7 @@ class TcpPeer(Peer[Plan | Placed | WholePlan, range]):
             self._exchange(out)
         return range(first, self._sent + 1)
 
-    def _send_frame(self, part: Plan | Placed, room: Incarnation) -> list[Payload]:
+    def _send_frame(self, part: Plan, room: Incarnation) -> list[Payload]:
         """Begin to send one frame. Returns what is left of it."""
         self._sent += 1
         self._answers[self._sent] = None
@@ -208,7 +215,7 @@ class TcpPeer(Peer[Plan | Placed | WholePlan, range]):
         return out
 
     def _send_whole(
-        self, connection: socket.socket, plan: WholePlan, room: Incarnation
+        self, connection: socket.socket, plan: Plan, room: Incarnation
     ) -> list[Payload]:
         """Send frames while the owner keeps up. Returns what is left of the last one."""
         assert self._current is not None
@@ -470,6 +477,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
 
     host, port: where the owner listens; port 0 picks a free one.
     advertise: the address that peers connect to, required if ``host`` is a wildcard.
+    copy_kernel: see ``PostingTransport``.
     """
 
     name = "tcp"
@@ -487,6 +495,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
         host: str = "127.0.0.1",
         port: int = 0,
         advertise: str | None = None,
+        copy_kernel: bool | int = False,
     ) -> None:
         del on_death  # The end of a connection is no proof of a process's end.
         host = parse_host(host or "*")
@@ -497,7 +506,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
                 f"tcp: host {host!r} means every interface, which peers cannot connect to: "
                 "set advertise= to the address at which they reach this host"
             )
-        super().__init__(node, epoch, wake)
+        super().__init__(node, epoch, wake, copy_kernel)
         self._port = port
         self._advertise = advertise or host
         self._host = listening_host(host, advertise) if host in WILDCARDS else host
@@ -507,7 +516,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
 
     def _export(self, regions: Sequence[Region]) -> wire.Descriptor:
         """Listen for writers to these regions, and send from them."""
-        self._source = Bounces(regions)
+        self._source = self._make_bounces(regions)
         return self._listen(regions, partial(ReceivingLane, self._source))
 
     def _listen(self, regions: Sequence[Region], lane: Callable[..., Lane]) -> wire.Descriptor:

@@ -15,11 +15,15 @@ import msgspec
 
 from kvpoll.runtime.system import linux
 from kvpoll.runtime.system.decoding import decodable
-from kvpoll.runtime.transports.plans.whole import PackedGrid
+from kvpoll.runtime.transports.gpu.bounce import BOUNCE_BYTES
+from kvpoll.runtime.transports.plans.compact import Grid, PackedGrid
 from kvpoll.runtime.transports.writing.descriptors import Body, Hello, Secret, Sizes, try_decode
 from kvpoll.spec.vocabulary import Incarnation
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
+RANGES_MAX: Final = 1 << 15
+"""Most listed ranges of a frame, or pages of its grid."""
+
 STALL_S: Final = 30.0
 """Time without progress after which a connection is closed."""
 
@@ -73,6 +77,12 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
 
     refusal: str | None
     number: int = 0
+
+
+def fits_frame(grid: Grid) -> bool:
+    """Return whether a frame may have this grid: it is strided, and a page fits into a buffer."""
+    is_short = len(grid.source.planes) + len(grid.source.slices) < RANGES_MAX // 2
+    return is_short and grid.is_even and grid.page_bytes <= BOUNCE_BYTES
 
 
 def pack(message: Hello | Frame | Answer) -> bytes:

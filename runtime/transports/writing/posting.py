@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, Wake
-from kvpoll.runtime.transports.plans.ranges import Planned
+from kvpoll.runtime.transports.plans.plan import Plan
 from kvpoll.statemachine.decode.reads import frees_source
 
 
@@ -34,7 +34,7 @@ class Write:
     """
 
     tag: Tag
-    plan: Planned | None = None
+    plan: Plan | None = None
     parts: Iterator[Any] | None = None
     handle: int = 0
     progress: Progress = PENDING

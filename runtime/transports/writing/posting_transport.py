@@ -17,7 +17,9 @@ from typing import Any, ClassVar, Final, Generic, TypeVar
 from kvpoll.runtime.system import clock, threads
 from kvpoll.runtime.system.bounded_calls import finish_within
 from kvpoll.runtime.transports.capabilities import Capabilities
+from kvpoll.runtime.transports.gpu.bounce import BOUNCE_BYTES, Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
+from kvpoll.runtime.transports.gpu.kernel import kernel_blocks
 from kvpoll.runtime.transports.interface import (
     Allows,
     Caps,
@@ -29,8 +31,8 @@ from kvpoll.runtime.transports.interface import (
     Wake,
 )
 from kvpoll.runtime.transports.plans.compact import CompactCopies
-from kvpoll.runtime.transports.plans.ranges import BadRange, Planned, Space
-from kvpoll.runtime.transports.plans.whole import planned
+from kvpoll.runtime.transports.plans.plan import Plan, planned
+from kvpoll.runtime.transports.plans.ranges import BadRange, Space
 from kvpoll.runtime.transports.writing.descriptors import NODE_BYTES_MAX, Body, decode, encode
 from kvpoll.runtime.transports.writing.discards import Discards
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
@@ -48,19 +50,23 @@ P = TypeVar("P", bound=Peer[Any, Any])
 class PostingTransport(ABC, Generic[P]):
     """Implements ``interface.Transport`` with one peer for each descriptor of an owner.
 
-    form: the type of its descriptors' body.
+    * form: the type of its descriptors' body.
+    * copy_kernel: move GPU memory with ``gpu/kernel.py``. A number caps its blocks.
+    * gpu_copies: the mechanism that moves it, once memory on a GPU is registered.
     """
 
     name: str
     caps: Caps
     form: ClassVar[type[Body]]
 
-    def __init__(self, node: str, epoch: int, wake: Wake) -> None:
+    def __init__(self, node: str, epoch: int, wake: Wake, copy_kernel: bool | int = False) -> None:
         if not 0 < len(node.encode()) <= NODE_BYTES_MAX:
             raise TransportError(
                 f"{self.name}: the node's name {node!r} must have 1 to {NODE_BYTES_MAX} bytes"
             )
         self.node = node
+        self.kernel_blocks = kernel_blocks(copy_kernel)
+        self.gpu_copies: str | None = None
         self.epoch = epoch
         self.writes = PostedWrites(wake)
         self.discards = Discards(node, epoch)
@@ -82,6 +88,16 @@ class PostingTransport(ABC, Generic[P]):
     def _make_peer(self, body: Any) -> P:
         """Create the peer for an owner's descriptor, without waiting for a connection."""
 
+    def _make_bounces(
+        self, regions: Sequence[Region], is_pinned: bool = True, nbytes: int = BOUNCE_BYTES
+    ) -> Bounces:
+        # After the kernel has failed its check, a second attempt would only warn again.
+        blocks = 0 if self.gpu_copies == "strided" else self.kernel_blocks
+        bounces = Bounces(regions, is_pinned, nbytes, blocks)
+        if bounces.copies is not None:
+            self.gpu_copies = bounces.copies.name
+        return bounces
+
     def _decode(self, descriptor: bytes, node: str, epoch: int) -> Body:
         return decode(self.name, descriptor, self.form, node, epoch)
 
@@ -90,7 +106,7 @@ class PostingTransport(ABC, Generic[P]):
         peer.end(reason)
         self._ended = [other for other in [*self._ended, peer] if not other.join(0)]
 
-    def _start(self, peer: P, tag: Tag, plan: Planned) -> int:
+    def _start(self, peer: P, tag: Tag, plan: Plan) -> int:
         """Start a write of one or more checked ranges, and return its handle."""
         write = self.writes.add(Write(tag, plan, nudge=peer.nudge))
         # The first write starts the peer's thread, which would otherwise use GPU 0.
@@ -102,7 +118,7 @@ class PostingTransport(ABC, Generic[P]):
     def _close(self) -> None:
         """End threads, sockets and mappings."""
 
-    def _plan(self, copies: Copies | CompactCopies, peer: P) -> Planned:
+    def _plan(self, copies: Copies | CompactCopies, peer: P) -> Plan:
         plan = planned(copies, self.space, peer.space)
         peer.check(plan)
         return plan
@@ -122,6 +138,7 @@ class PostingTransport(ABC, Generic[P]):
             expire=self.expire,
             obstacle=self.obstacle,
             discards=lambda: self.discards.counts,
+            gpu_copies=lambda: self.gpu_copies,
         )
 
     def register(self, regions: Sequence[Region]) -> bytes:

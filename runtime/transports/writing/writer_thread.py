@@ -30,7 +30,8 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from kvpoll.runtime.system import clock, threads, wakeups
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.interface import Tag, one_line
-from kvpoll.runtime.transports.plans.ranges import Planned, Space
+from kvpoll.runtime.transports.plans.plan import Plan
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 
 PartT = TypeVar("PartT")
@@ -86,7 +87,7 @@ class Peer(ABC, Generic[PartT, TicketT]):
         owner: str,
         writes: PostedWrites,
         space: Space,
-        parts: Callable[[Planned], Iterator[PartT]],
+        parts: Callable[[Plan], Iterator[PartT]],
         depth: int,
     ) -> None:
         self._name = name
@@ -155,7 +156,7 @@ class Peer(ABC, Generic[PartT, TicketT]):
         """
         return self._heard_s
 
-    def check(self, plan: Planned) -> None:
+    def check(self, plan: Plan) -> None:
         """Raise BadRange for a write inside the owner's regions that it still cannot take."""
 
     def submit(self, write: Write) -> None:

@@ -9,6 +9,7 @@ Tensors are real ``torch.Tensor``s on ``cuda:N``. The emulator is as strict as C
   is the model's.
 * ``kernels``: torch's CPU operators do the work. Operands on two devices are an error. So is a
   scatter that torch's deterministic algorithms would turn into a rewrite of its whole target.
+* ``triton_launches``: a launch of kvpoll's kernel is queued too, and runs in Triton's interpreter.
 * ``graphs``: during a graph capture, queries, waits and allocations fail unless the capture modes
   allow them.
 * ``driver``: optionally, the real NIXL and Mooncake reach the same memory through a mock of CUDA's

@@ -117,6 +117,12 @@ def allocation_at(address: int) -> Allocation | None:
     return None
 
 
+def allocations_of(index: int) -> list[Allocation]:
+    """Return the memory that a GPU has allocated, or for which it has opened a handle."""
+    alive = (reference() for reference in _allocations.valuerefs())
+    return [each for each in alive if each is not None and each.index == index]
+
+
 def bus_address(address: int) -> int:
     """Where a NIC finds the bytes of a device or host pointer."""
     allocation = allocation_at(address)

@@ -192,6 +192,8 @@ class Gpu:
     copiers: the names of the threads that queued kernels outside the default stream.
     events: how many events were recorded.
     pinned: the sizes of the pinned buffers that were allocated in its context.
+    launches: the number of blocks of each launch of a Triton kernel.
+    reaches_peers: its kernels can read the memory of the other GPUs.
     has_dma_buf: a NIC can reach its memory.
     """
 
@@ -207,6 +209,8 @@ class Gpu:
     def reset(self) -> None:
         """Finish all work, and forget the records and settings."""
         self.events = 0
+        self.launches: list[int] = []
+        self.reaches_peers = True
         self.has_dma_buf = True
         self.bytes_per_s = 0
         self.running.set()

@@ -6,6 +6,8 @@ import ctypes
 import functools
 import os
 import sys
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -33,6 +35,7 @@ def install() -> object:
         Event=streams.Event,
         ExternalStream=streams.ExternalStream,
         Stream=streams.PooledStream,
+        can_device_access_peer=lambda device, peer: GPUS[index_of(device)].reaches_peers,
         current_device=index_of,
         current_stream=streams.current_stream,
         device=streams.device_selected,
@@ -56,6 +59,8 @@ def install() -> object:
     torch.empty, torch.ones, torch.zeros = map(
         _with_pinning, (torch.empty, torch.ones, torch.zeros)
     )
+    if find_spec("triton") is not None:
+        import_module("support.emulated_cuda.triton_launches").install()
     return kernels.register()
 
 
@@ -66,6 +71,8 @@ class _LibraryOrDriver(ctypes.CDLL):
         if name == "libcuda.so.1" and mode & os.RTLD_NOLOAD:
             return SimpleNamespace(
                 cuDeviceGetAttribute=streams.get_attribute,
+                cuIpcGetMemHandle=_get_handle,
+                cuMemGetAddressRange_v2=_get_address_range,
                 cuThreadExchangeStreamCaptureMode=graphs.exchange_mode,
             )
         if name == torch._C.__file__ and mode & os.RTLD_NOLOAD:
@@ -93,13 +100,34 @@ def _is_available() -> bool:
     )
 
 
+def _shareable(address: int) -> Allocation | None:
+    is_expandable = "expandable_segments:True" in os.environ.get("PYTORCH_CUDA_ALLOC_CONF", "")
+    return None if is_expandable else allocation_at(address)
+
+
+def _get_address_range(base: Any, size: Any, address: ctypes.c_uint64) -> int:
+    """``cuMemGetAddressRange``."""
+    allocation = allocation_at(address.value)
+    if allocation is not None:
+        base[0], size[0] = allocation.address, allocation.nbytes
+    return allocation is None
+
+
+def _get_handle(handle: Any, address: ctypes.c_uint64) -> int:
+    """``cuIpcGetMemHandle``."""
+    allocation = _shareable(address.value)
+    if allocation is not None:
+        handle.value = allocation.share()
+    return allocation is None
+
+
 def _share(storage: torch.UntypedStorage) -> tuple[Any, ...]:
     """``UntypedStorage._share_cuda_``: export memory for CUDA IPC."""
-    allocation = allocation_at(storage.data_ptr())
-    if allocation is None or "expandable_segments:True" in os.environ.get(
-        "PYTORCH_CUDA_ALLOC_CONF", ""
-    ):
+    allocation = _shareable(storage.data_ptr())
+    if allocation is None:
         raise RuntimeError("CUDA error: invalid argument")
+    if storage.data_ptr() != allocation.address:  # torch looks it up among the starts of its blocks
+        raise RuntimeError(f"invalid device pointer: {storage.data_ptr():#x}")
     return (
         allocation.index,
         allocation.share(),
@@ -116,7 +144,7 @@ def _open_shared(
     index: int, handle: bytes, nbytes: int, offset: int, *counter_and_event: Any
 ) -> torch.UntypedStorage:
     """``UntypedStorage._new_shared_cuda``: map what ``_share`` has exported."""
-    mapped = Allocation(GPUS[index].use().index, offset + nbytes, handle)
+    mapped = Allocation(GPUS[index].use().index, offset + nbytes, handle.rstrip(b"\0"))
     return mapped.tensor(mapped.address + offset, nbytes).untyped_storage()
 
 

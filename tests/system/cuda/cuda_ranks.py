@@ -14,6 +14,7 @@ from dataclasses import replace
 import numpy as np
 from support.emulated_cuda import driver
 from support.endpoint_stage import PROTOCOL, REFERENCE
+from support.packed_reads import Packing
 from support.waiting import until
 
 from kvpoll.harness.cluster import child
@@ -77,7 +78,7 @@ class GpuPages(Pages):
         return int(np.any(differs, axis=(0, 2, 3, 4)).sum())
 
 
-class GpuEngine(Engine):
+class GpuEngine(Packing, Engine):
     """One rank, whose methods a test runs through ``Worker.call``.
 
     machine: the settings of the mock driver.
@@ -96,7 +97,7 @@ class GpuEngine(Engine):
         self.ended = {}
         is_prefill = "bootstrap" in settings
         tp_rank, tp_size = tp
-        layout = replace(LAYOUT, tp_rank=tp_rank, tp_size=tp_size)
+        layout = replace(settings.pop("layout", LAYOUT), tp_rank=tp_rank, tp_size=tp_size)
         torch.cuda.set_device(1 if is_prefill else 2)
         tensors = [
             torch.empty((layout.pages, layout.page_bytes), dtype=torch.uint8, device="cuda")
@@ -169,7 +170,7 @@ class GpuEngine(Engine):
 
     def held(self):
         """Return how many pages are not free."""
-        return LAYOUT.pages - len(self.pages.free)
+        return self.endpoint.pool.layout.pages - len(self.pages.free)
 
     def overwritten(self):
         """Return how many pages have held wrong bytes, or were written while free."""

@@ -96,6 +96,10 @@ def side(is_prefill, transport, size, device, arguments, pipe):
 
 
 def options_of(transport, arguments):
+    return library_options(transport, arguments) | {"copy_kernel": arguments.copy_kernel}
+
+
+def library_options(transport, arguments):
     if transport == "mooncake":
         # Over TCP, kvpoll would otherwise send the KV itself.
         writes = {"reads": False} if arguments.allow_tcp and "MC_FORCE_TCP" in os.environ else {}
@@ -145,6 +149,8 @@ def run_side(is_prefill, transport, size, device, arguments, pipe):
     ranks = [
         start_rank(is_prefill, transport, layout, device, address, arguments) for layout in layouts
     ]
+    if arguments.copy_kernel and any(each.health()["gpu_copies"] != "kernel" for each, _ in ranks):
+        raise RuntimeError("the copy kernel is not in use; a warning above has the reason")
     if is_prefill:
         pipe.send(address)
     address = address or pipe.recv()
@@ -376,6 +382,7 @@ def parse(words):
     parser.add_argument(
         "--allow-tcp", action="store_true", help="accept that NIXL or Mooncake uses its own TCP"
     )
+    parser.add_argument("--copy-kernel", action="store_true", help="set the option copy_kernel")
     parser.add_argument(
         "--only-bytes", action="store_true", help="leave out the checks of kvpoll doctor --hosts"
     )

@@ -28,7 +28,7 @@ from kvpoll.runtime.hosting.guard import Guard
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.capabilities import Capabilities
-from kvpoll.runtime.transports.plans.whole import WholePlan
+from kvpoll.runtime.transports.plans.plan import Plan
 from kvpoll.runtime.transports.shm import owner as shm_owner
 from kvpoll.runtime.transports.shm import writer as shm_writer
 from kvpoll.runtime.transports.tcp import owner as tcp_owner
@@ -229,19 +229,19 @@ def test_health_is_not_ok_if_the_closing_thread_cannot_start(fault: Fault) -> No
 # -- transports
 
 WRITES = {
-    "tcp: planning": ("tcp", WholePlan, "until_taken", "kvpoll-tcp-to-", "prefill"),
+    "tcp: planning": ("tcp", Plan, "until_taken", "kvpoll-tcp-to-", "prefill"),
     "tcp: connecting": ("tcp", tcp, "resolve_all", "kvpoll-tcp-to-", "prefill"),
     "tcp: framing": ("tcp", tcp, "_frame_limits", "kvpoll-tcp-to-", "prefill"),
-    "tcp: sending": ("tcp", WholePlan, "send", "kvpoll-tcp-to-", "prefill"),
+    "tcp: sending": ("tcp", Plan, "send", "kvpoll-tcp-to-", "prefill"),
     "tcp: checking": ("tcp", tcp.TcpPeer, "landed", "kvpoll-tcp-to-", "prefill"),
     "tcp: bookkeeping": ("tcp", PostedWrites, "hold", "kvpoll-tcp-to-", "prefill"),
     "tcp: accepting": ("tcp", tcp_owner.Lane, "__init__", "kvpoll-tcp-owner", "decode"),
     "tcp: starting a lane": ("tcp", threads.Thread, "start", "kvpoll-tcp-owner", "decode"),
     "tcp: greeting": ("tcp", tcp_owner.Receiver, "admit", "kvpoll-tcp-lane", "decode"),
     "tcp: receiving": ("tcp", Payload, "move", "kvpoll-tcp-lane", "decode"),
-    "shm: planning": ("shm", WholePlan, "until_taken", "kvpoll-shm-to-", "prefill"),
+    "shm: planning": ("shm", Plan, "until_taken", "kvpoll-shm-to-", "prefill"),
     "shm: mapping": ("shm", shm_writer, "Mapping", "kvpoll-shm-to-", "prefill"),
-    "shm: copying": ("shm", WholePlan, "copy", "kvpoll-shm-to-", "prefill"),
+    "shm: copying": ("shm", Plan, "copy_watching", "kvpoll-shm-to-", "prefill"),
     "shm: accepting": ("shm", shm_owner._Client, "__init__", "kvpoll-shm-owner", "decode"),
     "shm: greeting": ("shm", socket, "send_fds", "kvpoll-shm-owner", "decode"),
 }

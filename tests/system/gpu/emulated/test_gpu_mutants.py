@@ -13,8 +13,8 @@ from system.gpu.emulated.gpu_stage import hand_over
 
 from kvpoll.harness.cluster.child import Child
 from kvpoll.runtime import PrefillTransfer
-from kvpoll.runtime.transports.gpu.bounce import Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, selector
+from kvpoll.runtime.transports.plans.plan import Plan
 
 STALL = "synchronized the model's stream"
 MUTANTS = {
@@ -37,7 +37,7 @@ def test_a_mutant_fails(name):
 
 def read_on_the_host():
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    with mutated(Bounces.__init__, 'region.kind == "cuda"', "False"):
+    with mutated(Plan.kinds, "return from_device,", "return False,"):
         hand_over("shm", decode=None)
 
 

@@ -58,7 +58,10 @@ def test_zeroing_is_over_before_a_transport_can_write():
     assert not backing(pool.tensors()[0, "k"]).any()
 
 
-@pytest.mark.parametrize(("transport", "tp"), [("tcp", "2:1"), ("shm", "1:1"), ("cuda_ipc", "1:2")])
+@pytest.mark.parametrize(
+    ("transport", "tp"),
+    [("tcp", "2:1"), ("shm", "1:1"), ("cuda_ipc", "1:2"), ("cuda_ipc --copy-kernel", "2:1")],
+)
 def test_the_check_for_real_gpus_passes(capsys, transport, tp):
     words = f"{transport} --devices cuda:1 cuda:2 --mib 4 --tp {tp} --start-method forkserver --only-bytes"
     with torch.cuda.device(1):

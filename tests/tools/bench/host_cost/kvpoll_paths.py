@@ -13,7 +13,7 @@ from tools.bench.host_cost.cases import HEAD_DIM, HEADS, LAYERS, MOVED_BYTES, TO
 from tools.bench.host_cost.stand_ins import stage_as_on_a_gpu
 
 from kvpoll.runtime import KVPool, Layout, transports
-from kvpoll.runtime.pools.plan import Copier, is_finely_sliced
+from kvpoll.runtime.pools.plan import Copier, has_short_pages, is_finely_sliced
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports.interface import DONE, Tag, Transport
 from kvpoll.spec.vocabulary import Incarnation
@@ -23,8 +23,8 @@ LIMIT_S: Final = 60
 
 TRANSPORT_OPTIONS: Final = {
     "nixl": {"module": "nixl_cu12"},
-    # Its stand-in does not listen at all, and is written through as over RDMA.
-    "mooncake": {"allow_all_interfaces": True, "reads": False},
+    # Its stand-in does not listen at all.
+    "mooncake": {"allow_all_interfaces": True},
 }
 
 
@@ -75,9 +75,12 @@ class TransportPair:
         self._copier = Copier(prefill.layout, decode.layout)
 
     def over_nic(self) -> None:
-        """Prefill writes, unless it would fill only a slice of each token. Then decode reads."""
-        prefill_tp = self._prefill_rank.layout.tp_size
-        self._request(is_read=is_finely_sliced(self._decode_rank.layout, prefill_tp))
+        """Prefill writes, except over Mooncake, or where its pieces would be short."""
+        layout = self._decode_rank.layout
+        is_sliced = is_finely_sliced(layout, self._prefill_rank.layout.tp_size)
+        self._request(
+            is_read=is_sliced or has_short_pages(layout) or self.decode.name == "mooncake"
+        )
 
     def over_nvlink(self) -> None:
         """Decode always reads."""
@@ -90,7 +93,7 @@ class TransportPair:
         invite = self.decode.invite_offers if is_read else self.decode.invite
         peer = self.prefill.connect(invite("P", ROOM), "D", 0)
         self.decode.accept(ROOM, Published(target.layout, target.pages, row=0))
-        plan = self._copier.plan(source.pages, target.pages, may_list=False)
+        plan = self._copier.plan(source.pages, target.pages)
         handle = self.prefill.post(peer, plan, Tag(ROOM, 0))
         has_ended = self._has_ended.wait(LIMIT_S)
         progress = self.prefill.poll(handle)
@@ -111,6 +114,7 @@ class TransportPair:
             **TRANSPORT_OPTIONS[library],
         )
         stack.enter_context(closing(transport))
+        transport.is_written_to = node == "D"
         transport.register(rank.pool.regions())
         transport.links = ("rdma",)  # As if both ranks had a NIC.
         stage_as_on_a_gpu(transport)

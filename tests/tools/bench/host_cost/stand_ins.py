@@ -142,5 +142,9 @@ def stage_as_on_a_gpu(transport: Transport) -> None:
         Mapped(region.address, region.nbytes, None, region.keep.view(torch.uint8))
         for region in transport.regions
     ]
-    transport.bounces.device = device
-    transport.bounces.strided = StridedCopies(device, regions)
+    bounces = transport.bounces
+    bounces.device = device
+    bounces.copies = StridedCopies(device, regions)
+    for bounce in bounces.allocate_all():
+        if bounce._staged is None:  # Prefill has made it at startup, for host memory.
+            bounce._staged = Staged(None, torch.from_numpy(bounce.region.keep))

@@ -17,7 +17,7 @@ from support.quick_and_slow import given_quick_and_slow
 
 from kvpoll.runtime.pools import plan as plan_module
 from kvpoll.runtime.pools.layout import Layout
-from kvpoll.runtime.pools.plan import FEW_RANGES, Copier, share
+from kvpoll.runtime.pools.plan import FEW_PAGES, Copier, share
 from kvpoll.runtime.transports.interface import Copies
 from kvpoll.spec.source import BadInput
 
@@ -138,7 +138,7 @@ def apply(
     models(),
     st.integers(1, 4),
     st.randoms(use_true_random=True),
-    st.sampled_from([0, FEW_RANGES]),
+    st.sampled_from([0, FEW_PAGES]),
     examples=120,
 )
 def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
@@ -158,7 +158,7 @@ def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
         contacted = [source for source in sources if set(source.layers) <= set(target.layers)]
         for source in contacted:
             theirs = prompts[id(source)]
-            with patch.object(plan_module, "FEW_RANGES", few):
+            with patch.object(plan_module, "FEW_PAGES", few):
                 plan = Copier(source, target).copies(theirs, prompt)
             apply(plan, memories[id(source)], memory, touched)
         expected = memory_of(target, prompt)

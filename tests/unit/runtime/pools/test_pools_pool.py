@@ -23,7 +23,8 @@ from kvpoll.runtime.pools.pool import ALIGNMENT, KVPool, bytes_of, to_host
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.system.linux import memfd_create
 from kvpoll.runtime.transports.interface import Region
-from kvpoll.runtime.transports.plans.ranges import Space, plan_of
+from kvpoll.runtime.transports.plans.plan import planned
+from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.shm.memory import allocate, as_tensor
 from kvpoll.spec.source import BadInput
 
@@ -330,7 +331,7 @@ def test_a_request_that_fills_the_pool_is_let_in(rows: int) -> None:
     count = KV.pages + STATES.pages
     copies = Copier(layout, layout).copies(range(count), range(count), (0, 0) if rows else None)
     space = Space([layout.total_bytes])
-    plan = plan_of(copies, space, space)
+    plan = planned(copies, space, space).listed()
     assert len(plan.nbytes) == 1
     assert Published(layout, range(count), 0)(plan.target, plan.nbytes)
     for page in range(count):

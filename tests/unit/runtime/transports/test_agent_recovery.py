@@ -19,6 +19,8 @@ from kvpoll.runtime.transports.plans.parts import Part
 from kvpoll.runtime.transports.writing.writer_thread import Broken
 
 QUICK = SOON | {"heartbeat_interval_s": 0.05, "heartbeat_max_failure": 40, "drain_timeout_s": 0.1}
+PARTS_OF_TWO_WRITES = 4
+"""Each has its pages and its aux row."""
 
 
 @pytest.fixture
@@ -57,9 +59,10 @@ def test_prefill_gets_its_pages_back_and_never_claims_that_the_write_has_ended(l
 def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
     with stage_of(fence=False) as stage:
         transport = stage.prefill.transport
+        transport.depth = PARTS_OF_TWO_WRITES
         first, (_, slow) = transport.agent.name, written(stage, library, "PROC", (4, 5))
         until(
-            lambda: any(peer._in_flight for peer in transport.peers),
+            lambda: any(len(peer._in_flight) == 2 for peer in transport.peers),
             "the slow write being in flight",
         )
         broken, _ = written(stage, library, "ERR")
@@ -76,9 +79,10 @@ def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
 def test_a_stuck_write_that_has_failed_keeps_no_other_pages(library):
     """The old agent waited for it for a minute, and with it the pages of the broken write."""
     with stage_of(fence=False) as stage:
+        stage.prefill.transport.depth = PARTS_OF_TWO_WRITES
         stuck, _ = written(stage, library, "PROC", (4, 5))
         until(
-            lambda: any(peer._in_flight for peer in stage.prefill.transport.peers),
+            lambda: any(len(peer._in_flight) == 2 for peer in stage.prefill.transport.peers),
             "the stuck write being in flight",
         )
         broken, _ = written(stage, library, "ERR")

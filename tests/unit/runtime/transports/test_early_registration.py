@@ -76,8 +76,7 @@ def test_a_staged_request_finds_all_memory_registered(
 ):
     staged = []
     transfer_staged = AgentPeer._transfer_staged
-    monkeypatch.setattr(parts, "is_worth_staging", lambda **sizes: True)
-    monkeypatch.setattr("kvpoll.runtime.transports.agents.agent_peer.page_parts", lambda *_: None)
+    monkeypatch.setattr(parts, "is_worth_staging", lambda *given: True)
     monkeypatch.setattr(
         AgentPeer, "_transfer_staged", lambda *given: staged.append(1) or transfer_staged(*given)
     )
@@ -171,7 +170,7 @@ def test_a_short_request_gets_its_turn_between_the_parts_of_long_ones(
 ):
     monkeypatch.setattr(nixl.NixlTransport, "part_ranges", 2)
     monkeypatch.setattr(nixl.NixlTransport, "growth_max", 1)
-    monkeypatch.setattr(parts, "is_worth_staging", lambda **sizes: False)
+    monkeypatch.setattr(parts, "is_worth_staging", lambda *given: False)
     with stage_of("LIBFABRIC", reads=True) as stage, Prefills(stage, monkeypatch) as prefills:
         busy = [prefills.add() for _ in range(2)]
         prefills.slow = {prefill.node for prefill in busy}

@@ -12,13 +12,13 @@ from support.quick_and_slow import given_quick_and_slow
 from support.waiting import until
 
 from kvpoll.runtime import KVPoll, Layout
-from kvpoll.runtime.pools import plan
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports.plans import compact, memcpy, parts
-from kvpoll.runtime.transports.plans.compact import CompactPlan
-from kvpoll.runtime.transports.plans.ranges import BadRange, Space, cut
+from kvpoll.runtime.transports.plans import memcpy, parts
+from kvpoll.runtime.transports.plans.compact import CompactCopies
+from kvpoll.runtime.transports.plans.plan import planned
+from kvpoll.runtime.transports.plans.ranges import BadRange, Space
 
 
 @st.composite
@@ -63,31 +63,27 @@ def byte_pairs(source, target, nbytes):
 PAGES = st.permutations(range(6)) | st.just(list(range(6)))
 
 
-@given(layouts(), layouts(), PAGES, PAGES, st.integers(1, 6), st.integers(1, 9))
-def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(
-    source, target, ours, theirs, count, piece
+def in_order(source, target, nbytes):
+    ranges = zip(source, target, nbytes, strict=True)
+    return [(s + n, t + n) for s, t, length in ranges for n in range(length)]
+
+
+@given(layouts(), layouts(), PAGES, PAGES, st.integers(1, 6), st.integers(1, 9), st.integers(1, 70))
+def test_the_windows_of_a_plan_have_its_bytes_in_its_order(
+    source, target, ours, theirs, count, ranges_max, bytes_max
 ):
-    copier, given = (
-        Copier(replace(source, order=target.order), target),
-        (ours[:count], theirs[:count], (0, 1)),
+    copies = Copier(replace(source, order=target.order), target).plan(
+        ours[:count], theirs[:count], (0, 1)
     )
-    listed = copier.copies(*given)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plan, "FEW_RANGES", 0)
-        patch.setattr(plan, "LISTED_RANGES", 0)
-        patch.setattr(compact, "PIECE_RANGES", piece)
-        copies = copier.plan(*given)
-        pieces = list(cut(CompactPlan(copies, Space([size(source)]), Space([size(target)])), 5, 7))
-    assert byte_pairs(*map(np.concatenate, list(zip(*pieces, strict=True))[:3])) == byte_pairs(
-        *listed
-    )
-    assert copies.total == listed.total
-    pages_only, too_small = (
-        copies._replace(rest=listed._make(column[:0] for column in listed)),
-        int(listed.target[:-1].max()) + 1,
-    )
+    listed = copies.expanded()
+    plan = planned(copies, Space([size(source)]), Space([size(target)]))
+    windows = [window.listed() for window in plan.windows(bytes_max, ranges_max)]
+    assert [pair for each in windows for pair in in_order(*each)] == in_order(*listed)
+    assert all(each.total <= bytes_max and len(each.nbytes) <= ranges_max for each in windows)
+    assert copies.total == listed.total == plan.total
+    too_small = Space([int(listed.target[:-1].max()) + 1])
     with pytest.raises(BadRange, match="target"):
-        CompactPlan(pages_only, Space([size(source)]), Space([too_small]))
+        planned(CompactCopies(copies.grids), Space([size(source)]), too_small)
 
 
 def moved(part, is_read):
@@ -100,7 +96,8 @@ def moved(part, is_read):
         assert byte_pairs(own, theirs, [paged.nbytes] * len(own)) == pairs
     if part.staging is None:
         return pairs
-    pool, buffer, theirs = part.staging.pool.starts(), part.staging.buffer.starts(), dict(pairs)
+    staging = part.staging.flipped() if is_read else part.staging
+    pool, buffer, theirs = staging.source.starts(), staging.target.starts(), dict(pairs)
     found = [
         (own, theirs[at]) for own, at in byte_pairs(pool, buffer, [part.staging.nbytes] * len(pool))
     ]
@@ -113,17 +110,20 @@ def moved(part, is_read):
     return found
 
 
+@pytest.mark.parametrize("is_compiled", [True, False])
 @given(layouts(), layouts(), PAGES, PAGES, st.booleans(), st.integers(1, 30), st.integers(1, 200))
 def test_parts_move_the_same_bytes_as_the_listed_ranges(
-    source, target, ours, theirs, is_read, ranges_max, bytes_max
+    is_compiled, source, target, ours, theirs, is_read, ranges_max, bytes_max
 ):
-    copier, on_host = Copier(replace(source, order=target.order), target), np.array([False])
+    copies = Copier(replace(source, order=target.order), target).plan(ours[:5], theirs[:5], (0, 1))
+    spaces = Space([size(source)]), Space([size(target)])
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(plan, "FEW_RANGES", 0)
+        patch.setattr(memcpy, "compiled", memcpy.compiled if is_compiled else None)
         patch.setattr(parts, "STAGING_BYTES", bytes_max)
-        copies = copier.plan(ours[:5], theirs[:5], (0, 1), may_list=False)
-        cutter = parts.Cutter(on_host, on_host, is_read, True, ranges_max, bytes_max)
-        made = cutter.parts(CompactPlan(copies, Space([size(source)]), Space([size(target)])))
+        own, peer = spaces[::-1] if is_read else spaces
+        made = parts.Cutter(own, peer, is_read, True, ranges_max, bytes_max).parts(
+            planned(copies, *spaces)
+        )
         found = [pair[::-1] if is_read else pair for part in made for pair in moved(part, is_read)]
     assert sorted(found) == byte_pairs(*copies.expanded())
     [grid] = copies.grids

@@ -1,11 +1,7 @@
-"""The short way of cutting whole pages gives the bytes of the general one, and parts fit the speed
-of the link.
-"""
+"""Parts have the addresses and kinds of their regions, and fit the speed of the link."""
 
 from dataclasses import replace
 
-import numpy as np
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.endpoint_stage import Stage
@@ -15,10 +11,9 @@ from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.transports.agents import agent_peer
 from kvpoll.runtime.transports.plans import memcpy
-from kvpoll.runtime.transports.plans.page_parts import Memory, page_parts
 from kvpoll.runtime.transports.plans.parts import Cutter
+from kvpoll.runtime.transports.plans.plan import planned
 from kvpoll.runtime.transports.plans.ranges import Space
-from kvpoll.runtime.transports.plans.whole import planned
 
 LAYOUT = Layout(
     tuple(range(12)),
@@ -58,7 +53,6 @@ def words(parts):
     return sorted(found)
 
 
-@pytest.mark.skipif(memcpy.compiled is None, reason="needs the C extension")
 @given(
     PAGES,
     PAGES,
@@ -66,19 +60,23 @@ def words(parts):
     st.sampled_from([(1, 1), (1, 2), (2, 1)]),
     st.integers(12, 300),
 )
-def test_both_ways_move_the_same_bytes(sent, published, count, sizes, ranges_max):
+def test_parts_have_every_word_at_its_address(sent, published, count, sizes, ranges_max):
     layouts = [replace(LAYOUT, tp_size=size, tp_rank=size - 1) for size in sizes]
     regions = [[each.plane_bytes] * 24 + [each.aux_bytes] for each in layouts]
     spaces = [
-        Space(each, [(99 - at) << shift for at in range(25)])
+        Space(each, [(99 - at) << shift for at in range(25)], on_device=range(24))
         for each, shift in zip(regions, (20, 33), strict=True)
     ]
-    kinds = np.arange(25) < 24
-    plan = planned(
-        Copier(*layouts).plan(sent[:count], published[:count], (0, 1), may_list=False), *spaces
-    )
-    parts = page_parts(plan, *(Memory(each, kinds) for each in spaces), ranges_max, 4096)
-    assert words(parts) == words(Cutter(kinds, kinds, False, False, ranges_max, 4096).parts(plan))
+    copies = Copier(*layouts).plan(sent[:count], published[:count], (0, 1))
+    parts = list(Cutter(*spaces, False, False, ranges_max, 4096).parts(planned(copies, *spaces)))
+    places = [
+        (spaces[0].place_of(source + at), spaces[1].place_of(target + at))
+        for source, target, nbytes in zip(
+            *(each.tolist() for each in copies.expanded()), strict=True
+        )
+        for at in range(0, nbytes, 8)
+    ]
+    assert words(parts) == sorted((own[0], theirs[0], own[1], theirs[1]) for own, theirs in places)
     assert all(
         len(each.own.addresses()) <= ranges_max and each.nbytes.sum() * len(each.own.rows) <= 4096
         for each in parts
@@ -93,7 +91,7 @@ def test_parts_grow_on_a_fast_link_and_shrink_on_a_slow_one(monkeypatch):
     )
     with Stage(transport="nixl", options=OPTIONS, layout=LAYOUT) as stage:
         stage.prefill.transport.part_ranges = 4
-        for part_s, longest in ((1e9, 25), (0, 4)):
+        for part_s, longest in ((1e9, 24), (0, 4)):
             monkeypatch.setattr(agent_peer, "PART_S", part_s)
             stage.served()
             calls.clear()

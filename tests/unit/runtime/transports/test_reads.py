@@ -49,9 +49,7 @@ def connected():
         if published:
             decode.invite_offers(invited, own, max(decode.agents))
             decode.accept(own, Published(LAYOUT, published, 0))
-        copies = Copier(HALF, LAYOUT).plan(
-            PROMPT, PROMPT, (0, row) if row else None, may_list=False
-        )
+        copies = Copier(HALF, LAYOUT).plan(PROMPT, PROMPT, (0, row) if row else None)
         handle = prefill.post(
             peer, copies._replace(grids=[*filter(None, map(change, copies.grids))]), Tag(own, room)
         )

@@ -1,11 +1,10 @@
-"""Plans that native code checks, expands and moves in one call, beside the Python plans that they
-replace.
-"""
+"""Plans that native code checks, expands and moves in one call, beside what Python does without it."""
 
 import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -15,9 +14,9 @@ from hypothesis import strategies as st
 from support.copied_memory import WHOLE, Memory, copies_of, disjoint_copies, expected
 
 from kvpoll.runtime.transports.plans import memcpy
-from kvpoll.runtime.transports.plans.compact import CompactCopies, CompactPlan, Grid, Lattice
+from kvpoll.runtime.transports.plans.compact import CompactCopies, Grid, Lattice
+from kvpoll.runtime.transports.plans.plan import Plan, planned
 from kvpoll.runtime.transports.plans.ranges import BadRange, Space
-from kvpoll.runtime.transports.plans.whole import WholePlan, planned
 from kvpoll.runtime.transports.tcp import wire as tcp_wire
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -36,7 +35,7 @@ def connected() -> Iterator[tuple[socket.socket, socket.socket]]:
         yield ours, theirs
 
 
-def send(plan: WholePlan, connection: socket.socket, limits: tuple[int, int], stop: bool = False):
+def send(plan: Plan, connection: socket.socket, limits: tuple[int, int], stop: bool = False):
     return plan.send(
         connection, msgspec.msgpack.encode(ROOM), 1, limits, b"", 0, False, bytearray([stop])
     )
@@ -66,13 +65,14 @@ def test_it_refuses_copies_and_sends_the_same_bytes_as_python(copies, ranges_max
     source, copied, received = Memory(seed=1), Memory(seed=None), np.zeros(WHOLE, np.uint8)
     spaces = source.space, Space(copied.space.sizes.tolist())
     try:
-        CompactPlan(copies, *spaces)
+        with patch.object(memcpy, "compiled", None):
+            planned(copies, *spaces)
     except BadRange:
         with pytest.raises(BadRange):
             planned(copies, *spaces)
         return
     with connected() as (ours, theirs):
-        assert planned(copies, *spaces).copy(copied.space, ours, bytearray(1))
+        assert planned(copies, *spaces).copy_watching(copied.space, ours, bytearray(1))
         plan = planned(copies, *spaces)
         sent = send(plan, ours, (ranges_max, bytes_max))
         assert not list(plan.until_taken()) and not len(sent.nbytes) and sent.error is None
@@ -96,11 +96,11 @@ def test_it_refuses_copies_and_sends_the_same_bytes_as_python(copies, ranges_max
 def test_numbers_that_overflow_are_not_accepted(field):
     space, good = Memory(seed=1).space, Lattice(np.array([0]), np.array([4]), 8, np.array([0]))
     bad = good._replace(**{field: 1 << 62 if field == "stride" else np.array([2**63 - 1])})
-    with pytest.raises((BadRange, OverflowError)):  # either fails the write before a byte moves
+    with pytest.raises(BadRange):
         planned(CompactCopies([Grid(good, bad, 8)], NOTHING), space, space)
 
 
-def endless() -> tuple[WholePlan, Space, np.ndarray]:
+def endless() -> tuple[Plan, Space, np.ndarray]:
     """A plan of 64 TiB, which copies one half of 2 MiB to the other again and again; its space and
     memory.
     """
@@ -116,7 +116,7 @@ def test_a_copy_can_be_ended_from_another_thread(how):
     (plan, space, memory), stop, found = endless(), bytearray(1), []
     with connected() as (ours, theirs):
         thread = threading.Thread(
-            target=lambda: found.append(plan.copy(space, ours, stop)), daemon=True
+            target=lambda: found.append(plan.copy_watching(space, ours, stop)), daemon=True
         )
         thread.start()
         while not memory[-1]:
