@@ -20,6 +20,7 @@ Then read the folder of the part that interests you. Its docstring explains the 
     transfers/      transfers: the throughput of each transport
     long_prompts/   long-prompts: stalls and memory for up to a million tokens
     host_cost/      host-cost: the CPU time to plan a transfer
+    gpu/            gpu: from send to Success, for the caches of real models
     handshakes/     handshakes, watching, costs: the protocol's cost for a small request
     peers/          peers: a decode endpoint with a thousand prefill ranks
     fleet/          fleet: deep queues, and their failure

@@ -22,6 +22,7 @@ from tools.bench.end_to_end.first_token import first_token, tokenize_once
 from tools.bench.end_to_end.hand_overs import busy_prefill, engines
 from tools.bench.end_to_end.serving import serving
 from tools.bench.fleet.part import fleet
+from tools.bench.gpu.part import gpu
 from tools.bench.handshakes.part import costs, handshakes, watching
 from tools.bench.host_cost.part import host_cost
 from tools.bench.long_prompts.part import long_prompts
@@ -48,6 +49,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "transfers": transfers,
     "long-prompts": long_prompts,
     "host-cost": host_cost,
+    "gpu": gpu,
     "scheduler": scheduler_cost,
     "handshakes": handshakes,
     "watching": watching,

@@ -76,12 +76,18 @@ def _medians_by_side(figure: Figure, rounds: list[Sides]) -> dict[str, float]:
     return {"prefill": prefill, "decode": decode}
 
 
+def compiled_meter(folder: str) -> Path:
+    """Compile ``meter.c`` into a folder, and return the library to preload."""
+    source = Path(__file__).with_name("meter.c")
+    meter = Path(folder, "meter.so")
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", source, "-o", meter], check=True)
+    return meter
+
+
 def _measure(engine: Engine, round_count: int) -> list:
     """Compile the meter, run ``measure.py`` with it, and return what that prints."""
     with tempfile.TemporaryDirectory() as folder:
-        source = Path(__file__).with_name("meter.c")
-        meter = Path(folder, "meter.so")
-        subprocess.run(["cc", "-O2", "-shared", "-fPIC", source, "-o", meter], check=True)
+        meter = compiled_meter(folder)
         command = children.command(engine.python, "scheduler.measure", engine.name, round_count)
         process = subprocess.run(
             [*PRIVATE_NETWORK_AND_PIDS, *command],
