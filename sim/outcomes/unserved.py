@@ -50,7 +50,9 @@ def unserved_without_faults(prepared: Prepared, seed: int) -> Iterator[str]:
 
 def _results_without_faults(prepared: Prepared, seed: int) -> Counter[str]:
     """Count the requests by their cause of failure, or as ``SERVED``, until most are served."""
-    run = prepared.run(seed, faults=(), check=False)
+    # Fixed steps belong to a run with faults.
+    scenario = replace(prepared.scenario, order=(), has_moves=False)
+    run = replace(prepared, scenario=scenario).run(seed, faults=(), check=False)
     timing = replace(run.scenario.timing, probes=0)
     # A client that leaves is a fault too.
     arrivals = [
@@ -67,7 +69,7 @@ def _results_without_faults(prepared: Prepared, seed: int) -> Counter[str]:
     def listen(stream: Stream) -> None:
         stream.subscribe(Resulted, count)
 
-    scenario = replace(run.scenario, timing=timing, order=())
+    scenario = replace(run.scenario, timing=timing)
     if replace(run, scenario=scenario, arrivals=arrivals, listen=listen)().interrupted:
         raise KeyboardInterrupt
     return results
