@@ -284,10 +284,16 @@ static PyObject *page_runs(PyObject *module, PyObject *arguments) {
     if (pairs == NULL) return PyErr_NoMemory();
     int64_t *our_pages = (int64_t *)(pairs + count), *their_pages = our_pages + count;
     int64_t *our_starts = their_pages + count, *their_starts = our_starts + count, *lengths = their_starts + count;
-    for (size_t i = 0; i < count; i++) pairs[i] = (Pair){ours.at[i], theirs.at[i]};
-    PyThreadState *released = count > PAGES_WITH_GIL ? PyEval_SaveThread() : NULL;
-    qsort(pairs, count, sizeof(Pair), by_their_page);
-    if (released) PyEval_RestoreThread(released);
+    int is_sorted = 1; /* as the pages of a buffer are */
+    for (size_t i = 0; i < count; i++) {
+        pairs[i] = (Pair){ours.at[i], theirs.at[i]};
+        is_sorted &= i == 0 || theirs.at[i - 1] <= theirs.at[i];
+    }
+    if (!is_sorted) {
+        PyThreadState *released = count > PAGES_WITH_GIL ? PyEval_SaveThread() : NULL;
+        qsort(pairs, count, sizeof(Pair), by_their_page);
+        if (released) PyEval_RestoreThread(released);
+    }
     int is_dense = our_stride == nbytes && their_stride == nbytes;
     for (size_t i = 0; i < count; i++) {
         our_pages[i] = pairs[i].ours, their_pages[i] = pairs[i].theirs;

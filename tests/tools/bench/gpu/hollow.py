@@ -20,7 +20,7 @@ from support import nixl_double
 from support.emulated_cuda import memory, torch_api
 
 from kvpoll.runtime.system.linux import memfd_create
-from kvpoll.runtime.transports.gpu import kernel
+from kvpoll.runtime.transports.gpu import kernel, strided
 
 counts: Counter[str] = Counter()
 """The "launches" and the "descriptors" so far."""
@@ -35,6 +35,8 @@ def install() -> None:
     torch.Tensor.index_copy_ = _counted(torch.Tensor.index_copy_)
     torch.Tensor.to = _counted_between_gpus(torch.Tensor.to)
     triton.JITFunction.run = _launch
+    # The emulator's allocations would take far longer than the rest of a launch.
+    kernel.uploaded = strided.uploaded = lambda numbers, device: torch.from_numpy(numbers)
     kernel.KernelCopies._check = lambda self, word_bytes: None
     nixl_double.Agent = _CountingAgent
     nixl_double.Library(pytest.MonkeyPatch())
@@ -56,14 +58,14 @@ def _counted(operator: Any) -> Any:
     ) -> None:
         counts["launches"] += 1
         if len(index) == 1:
-            operator(tensor, axis, index, *rest, **out)
+            operator(tensor, axis, index.to(tensor.device), *rest, **out)
 
     return launch
 
 
 def _counted_between_gpus(move: Any) -> Any:
     def to(tensor: torch.Tensor, device: Any, **named: Any) -> torch.Tensor:
-        counts["launches"] += 1
+        counts["launches"] += tensor.is_cuda
         return move(tensor, device, **named)
 
     return to
@@ -71,11 +73,9 @@ def _counted_between_gpus(move: Any) -> Any:
 
 def _launch(jitted: object, table: torch.Tensor, *, WORD: int, **ignored: Any) -> None:  # noqa: N803
     counts["launches"] += 1
-    torch.cuda.current_stream().synchronize()
     if len(table) == 10:  # It has one plane, one page and one slice.
-        *_, words, source, target, source_page, target_page, source_at, target_at = memory.backing(
-            table
-        ).tolist()
+        torch.cuda.current_stream().synchronize()
+        *_, words, source, target, source_page, target_page, source_at, target_at = table.tolist()
         ctypes.memmove(
             memory.bus_address(target + target_page + target_at),
             memory.bus_address(source + source_page + source_at),
