@@ -7,13 +7,13 @@ import time
 from datetime import datetime
 
 import pytest
-import requests
 
 # sets the environment of SGLang's import
 from kvpoll.harness.servers.sglang import SGLangPair
 
 # isort: split
 import sglang
+from engines.sglang.support.legs import ADMIN_KEY, administer
 from engines.support.asking import alone, answered
 from engines.watch.watching import (
     ended_outages,
@@ -352,17 +352,18 @@ def test_an_abort_in_a_pipeline_is_named(model, tmp_path):
 
 @pytest.fixture(scope="module")
 def shared(model, tmp_path_factory):
-    with stock_pair(model, tmp_path_factory.mktemp("shared")) as pair, followed(pair.recordings):
+    folder, arguments = tmp_path_factory.mktemp("shared"), dict.fromkeys(BOTH, ADMIN_KEY)
+    with stock_pair(model, folder, arguments=arguments) as pair, followed(pair.recordings):
         yield pair
 
 
 @contextlib.contextmanager
 def paused(server, mode):
-    requests.post(f"{server.url}/pause_generation", json={"mode": mode}, timeout=60)
+    administer(server, "pause_generation", mode=mode)
     try:
         yield
     finally:
-        requests.post(f"{server.url}/continue_generation", json={}, timeout=60)
+        administer(server, "continue_generation")
 
 
 HANGS = [

@@ -66,12 +66,12 @@ class Blocks:
         self._caches: list[Cache] = []
         self.unchecked: list[str] = []
         workers = scheduler.vllm_config.parallel_config.world_size
-        moved = (config.kv_cache_groups[number] for number in config.transfer_group_ids)
+        groups = releases.groups(config, scheduler.vllm_config)
         self._block_bytes = [
-            group.kv_cache_spec.page_size_bytes * len(group.layer_names) * workers
-            for group in moved
+            workers * sum(spec.page_size_bytes for spec in groups[number].specs.values())
+            for number in config.transfer_group_ids
         ]
-        for number, group in enumerate(releases.groups(config, scheduler.vllm_config)):
+        for number, group in enumerate(groups):
             if unknown := kinds.unsupported([group]):
                 self.unchecked += [f"unloaded blocks in {name}" for name in unknown]
             elif number not in config.transfer_group_ids:
