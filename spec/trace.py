@@ -252,8 +252,8 @@ class Released(Event, frozen=True):
 
 
 class Computed(Event, frozen=True):
-    """Prefill rank ``node`` finished the forward pass that fills ``pages`` with ``chunk`` of the
-    request's KV cache.
+    """Rank ``node`` finished the forward pass that fills ``pages`` with ``chunk`` of the request's
+    KV cache. A decode rank does that only for a prompt whose KV it has not got from prefill.
     """
 
     incarnation: Incarnation

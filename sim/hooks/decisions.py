@@ -298,6 +298,20 @@ class AwaitsSecondTransfer(DecodeHooks):
         self.open(job.request)
 
 
+class GetsNoParameters(DecodeHooks):
+    """Decode gets requests without ``kv_transfer_params``, so it computes their prompts."""
+
+    def open(self, request: Request) -> None:
+        self.open_without_transfer(request)
+
+
+class MissesLoadedKV(DecodeHooks):
+    """Decode does not find the KV that has arrived, and computes the prompt again."""
+
+    def commit(self, job: Job) -> None:
+        self.compute(job, "not_found")
+
+
 class RetractionRaises(DecodeHooks):
     """Retracting a request raises, because the pool cannot copy its KV to the host."""
 
@@ -347,6 +361,8 @@ HOOKS_OF: Final[dict[str, tuple[type[Hooks], ...]]] = {
     "local_failure=alone": (DropsAlone,),
     "after_preemption=asks_prefill": (AsksPrefillAgain,),
     "after_preemption=carries_on": (HandsOverLostPages, AwaitsSecondTransfer),
+    "transfer_params=dropped": (GetsNoParameters,),
+    "load_lookup=misses": (MissesLoadedKV,),
     "retraction=raises": (RetractionRaises,),
     "router_ready=any_worker": (ReadyWithAnyWorker,),
     "router_retry=same_room": (RetriesSameRoom,),

@@ -283,6 +283,11 @@ class DecodeHooks(SchedulerHooks):
         return self._next.check_row(job, row)
 
     @step
+    def commit(self, job: Job) -> None:
+        """All ranks have seen a transfer succeed: start to decode from its pages."""
+        self._next.commit(job)
+
+    @step
     def free_slot(self, job: Job, succeeded: bool) -> None:
         """With ``staging_slots``: free the slot of a transfer that has ended."""
         self._next.free_slot(job, succeeded)
@@ -298,6 +303,16 @@ class DecodeHooks(SchedulerHooks):
     def upstream(self) -> list[Pair]:
         """The requests that the router will send to this engine, and that have not arrived."""
         return self._next.upstream()
+
+    def compute(self, job: Job, cause: str) -> None:
+        """End a transfer with this cause, and compute the prompt here. Call it from a step that all
+        ranks take, such as ``drop`` or ``commit``.
+        """
+        self._next.compute(job, cause)
+
+    def open_without_transfer(self, request: Request) -> None:
+        """As ``open``, but decode computes the prompt, and prefill is not told."""
+        self._next.open_without_transfer(request)
 
     def publish_now(self, job: Job, pages: Pages) -> None:
         """As ``publish``, without waiting for a step that is in flight."""

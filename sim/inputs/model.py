@@ -39,6 +39,7 @@ class Model:
     * min_batch: decode waits for this many requests.
     * async_steps: decode launches a step before it has seen the result of the one before.
     * ephemeral_ports: a restarted prefill listens on other ports.
+    * recompute: decode computes a prompt itself if its transfer fails.
     """
 
     optimistic_prefill: bool = False
@@ -50,6 +51,7 @@ class Model:
     min_batch: int = 0
     async_steps: bool = False
     ephemeral_ports: bool = False
+    recompute: bool = False
 
     @property
     def in_use(self) -> list[str]:
@@ -58,7 +60,7 @@ class Model:
 
     def check(self, topology: Topology, profile: Profile) -> str | None:
         """Return why this model and profile cannot be simulated on the topology, or None."""
-        problem = self.problem_with(topology)
+        problem = self.problem_with(topology) or self._check_computing(topology, profile)
         return problem or (self._check_pull(topology) if profile["transfer"] == "pull" else None)
 
     def problem_with(self, topology: Topology) -> str | None:
@@ -73,6 +75,17 @@ class Model:
                 if name in switches and not has_single_rank_replicas(shape):
                     return f"{name} needs pp = tp = cp = 1 on {side}"
         return None
+
+    def _check_computing(self, topology: Topology, profile: Profile) -> str | None:
+        if profile["transfer_params"] == "dropped" and not topology.prefill_first:
+            return 'transfer_params=dropped needs dispatch = "prefill_first"'
+        ways = {
+            "recompute": self.recompute,
+            "transfer_params=dropped": profile["transfer_params"] == "dropped",
+            "load_lookup=misses": profile["load_lookup"] == "misses",
+        }
+        name = next(filter(ways.get, ways), None)
+        return f"{name} needs pp = 1 on decode" if name and topology.decode.sizes.pp > 1 else None
 
     def _check_pull(self, topology: Topology) -> str | None:
         for name in self.in_use:

@@ -348,6 +348,10 @@ class DecodeScheduler(Scheduler):
     def _commit(self, job: Job) -> None:
         """Start to decode a request from the pages that were transferred."""
         self.rank.commit(job.own.pair)
+        self.start_answer(job)
+
+    def start_answer(self, job: Job) -> None:
+        """Run a request whose pages hold its prompt."""
         self._move(job, "TransferAgreed")
         if self.answers is not None:
             self.answers.begin(job)

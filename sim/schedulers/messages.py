@@ -15,6 +15,7 @@ from kvpoll.statemachine.scheduling.verdicts import Verdict
 
 Command = (
     tuple[Literal["open"], Request]
+    | tuple[Literal["compute"], Request]
     | tuple[Literal["abort"], str, str]
     | tuple[Literal["drain"]]
     | tuple[Literal["sampled"], str]
@@ -24,8 +25,8 @@ Command = (
 """A command to a scheduler has its name first, and then its arguments.
 
 The router sends ("open", request), ("abort", request id, cause) and ("drain",). Decode's first
-rank sends its group ("sampled", request id), ("grown", request id) and
-("generated", request id).
+rank sends its group ("sampled", request id), ("grown", request id),
+("generated", request id), and ("compute", request) for one that has no transfer.
 """
 
 Commands = tuple[Command, ...]

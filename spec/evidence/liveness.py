@@ -102,6 +102,16 @@ class ProbeUnanswered(Evidence, frozen=True):
     bound_s: float
 
 
+class ProbeComputedByDecode(Evidence, frozen=True):
+    """A request is served without a transfer after the faults have ended."""
+
+    TEXT = (
+        "request {rid}, admitted after the faults, got no KV: {decode} computed its prompt"
+    )
+    rid: str
+    decode: str
+
+
 class NeverHealed(Evidence, frozen=True):
     """An explored cluster can stay down for ever."""
 

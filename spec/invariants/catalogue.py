@@ -395,10 +395,9 @@ _BUILT_IN: Final = (
         name="recover",
         klass="liveness",
         monitor=Recover,
-        sentence=(
-            "After faults have stopped and restarts are done, new requests succeed within a bound."
-        ),
-        symptom="new requests still failed or hung after the faults had stopped",
+        sentence="After faults have stopped and restarts are done, new requests succeed within a "
+        "bound, with KV from prefill.",
+        symptom="new requests still failed, hung or got no KV after the faults had stopped",
         title="later requests keep failing",
         severity=Severity.OUTAGE,
         observers=[Observer.FUZZED_RANKS, Observer.FUZZED_BACKEND, Observer.FUZZED_ENGINES],

@@ -230,6 +230,9 @@ class Recover(Retractions, RequestMonitor, TimedMonitor):
     The time counts from its admission, or from when it or an earlier request was last served on one
     of its ranks (Computed, or between Committed and Released). A request that waits its turn is
     healthy, even until ``limit_s``.
+
+    A prompt that one of its decode ranks has Computed is a violation too, at that time. Its client
+    notices nothing, but the pair moves no KV.
     """
 
     invariant = "L4"
@@ -264,8 +267,15 @@ class Recover(Retractions, RequestMonitor, TimedMonitor):
                 self._restart_clock(t, admitted)
 
     def on_computed(self, event: trace.Computed) -> None:
-        if self._pending:
-            self._served(event.t, event.node, self._admitted_t(event))
+        if not self._pending:
+            return
+        self._served(event.t, event.node, self._admitted_t(event))
+        pair = self.request_of(event.node, event.incarnation)
+        admitted, _ = self._pending.get(pair, (None, 0.0))
+        if admitted is not None and event.node in admitted.decode:
+            del self._pending[pair]
+            evidence = liveness.ProbeComputedByDecode(admitted.rid, engine_of(event.node))
+            self.violate(event.t, admitted.node, pair, evidence)
 
     def on_committed(self, event: trace.Committed) -> None:
         self._decoding[event.node, event.incarnation.pair] = (

@@ -53,6 +53,7 @@ TURNED_AWAY: Final = (DRAINING, DECLINED, "never_opened")
 class _Running:
     """Keeps the history of one admitted request.
 
+    computed: the decode ranks that have computed its prompt themselves.
     last_writes: the (writer, decode rank) of each last write, in a trace of real processes.
     failed: the cause on each rank that has failed it.
     write_errors: those ranks that failed it because of a write's error or timeout.
@@ -70,6 +71,7 @@ class _Running:
         "admitted",
         "causes",
         "committed",
+        "computed",
         "failed",
         "failed_over_t",
         "heard_t",
@@ -85,6 +87,7 @@ class _Running:
     def __init__(self, admitted: trace.Admitted) -> None:
         self.admitted = admitted
         self.committed: set[str] = set()
+        self.computed: tuple[str, ...] = ()
         self.last_writes: set[tuple[str, str]] = set()
         self.failed: dict[str, str | None] = {}
         self.write_errors: set[str] = set()
@@ -133,7 +136,8 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
     A success requires that all of the request's decode ranks have committed it, and that no rank
     has failed it. A dummy prefill rank may fail, because it sends no KV and decode does not wait
     for it; L8 checks that it had a reason. So may a rank whose write reported an error but landed
-    in full, because decode can learn of that from the transport.
+    in full, because decode can learn of that from the transport. Nothing else is required if all
+    decode ranks have Computed the prompt themselves.
 
     A failure must report the first cause. Causes are compared up to the first colon, and are:
 
@@ -225,6 +229,11 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
         running = self._running.get(self.request_of(event.node, event.incarnation))
         if running is not None:
             running.committed.add(event.node)
+
+    def on_computed(self, event: trace.Computed) -> None:
+        running = self._running.get(self.request_of(event.node, event.incarnation))
+        if running is not None and event.node in running.admitted.decode:
+            running.computed += (event.node,)
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -344,6 +353,9 @@ class TruthfulResult(RequestMonitor, OutageMonitor):
 
     def _false_success(self, running: _Running) -> Evidence | None:
         admitted = running.admitted
+        if running.computed and {*admitted.decode} <= {*running.computed}:
+            self._tally.relax("computed_on_decode", admitted.pair)
+            return None
         for node in (*admitted.prefill, *admitted.decode):
             if node in running.failed and node in dummy_ranks(admitted):
                 self._tally.relax("dummy_rank", admitted.pair)

@@ -11,10 +11,10 @@ from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.cluster import Cluster, Fleet
 from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
 from kvpoll.sim.simulator.injector import Injector
-from kvpoll.sim.simulator.mechanisms.decode import DetailedDecode
 from kvpoll.sim.simulator.mechanisms.network import FallibleNetwork
 from kvpoll.sim.simulator.mechanisms.prefill import DetailedPrefill
 from kvpoll.sim.simulator.mechanisms.pull_engines import HolderEngine, ReaderEngine
+from kvpoll.sim.simulator.mechanisms.recompute import ComputingDecode
 from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD, MechanismContext
 from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
@@ -79,4 +79,4 @@ class _Decode(DecodeEngine):
 
     def make_worker(self, group: LockstepGroup, node: str, cp: int, tp: int) -> Worker:
         cluster = self.cluster
-        return DetailedDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)
+        return ComputingDecode(cluster.stage, cluster.router, cluster.transport, self, group, node)

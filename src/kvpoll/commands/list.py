@@ -224,9 +224,9 @@ def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
     described = ANSWERS_MIN if words else 0
     for place, race in enumerate(ranking.matches):
         _show_race(race, screen, with_cause=place < described)
-    _show_nearest(ranking.nearest, ranking, screen)
     if not ranking.is_no_race:
         _show_guides(ranking, screen)
+    _show_nearest(ranking.nearest, ranking, screen)
     if words and not (ranking.matches or ranking.likely or ranking.guides):
         screen.wrap(
             "If none fits, give the servers' logs to `kvpoll list races`, or check the servers "

@@ -196,6 +196,10 @@ STORIES: dict[str, list[Story]] = {
     "L4": [
         Story("a request after the faults fails",
             [trace.Healed(0, "R"), admitted(1), resulted(2, False, "poisoned")], [("L4", 2, "R", A)]),
+        Story("decode computes the prompt of a request after the faults",
+            [trace.Healed(0, "R"), admitted(1), computed(2)._replace(node="D0"), resulted(3, True)], [("L4", 2, "R", A)]),
+        Story("decode computes the prompt of a request from before their end",
+            [admitted(0), trace.Healed(1, "R"), computed(2)._replace(node="D0"), resulted(3, True)], []),
         Story("a request after the faults gets no answer in time",
             [trace.Healed(0, "R"), admitted(1), committed(2), resulted(32, True)], [("L4", 31.0, "R", A)]),
         Story("a request after the faults gets no answer at all",
