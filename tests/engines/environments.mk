@@ -15,7 +15,7 @@ vllm.others := 0.31.0 0.33.0 0.34.0 0.35.0 $(vllm.newest)
 sglang.installed := 0.5.23
 sglang.newest := 1.0.2
 sglang.others := 0.5.21 1.0.1 $(sglang.newest)
-TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.13.post1 nixl-cu12==1.6.0
+TRANSFER_ENGINES := mooncake-transfer-engine-non-cuda==0.3.15 nixl-cu12==1.6.0
 
 # What WITH can name. Each is unpacked into a folder of its own, since it would change what other tests see.
 nixl.packages := nixl-cu12==1.5.1 nixl==1.5.1

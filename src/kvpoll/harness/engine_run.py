@@ -29,7 +29,7 @@ MARK: Final = re.compile(r'"mark": ?"(\w+)"')
 
 PACKAGES: Final = {
     "nixl": "nixl-cu12==1.5.1, and nixl==1.5.1 with --no-deps",
-    "mooncake": "mooncake-transfer-engine-non-cuda==0.3.13.post1",
+    "mooncake": "mooncake-transfer-engine-non-cuda==0.3.15",
 }
 """What pip installs for a connector that is not kvpoll, by the module that it brings."""
 
