@@ -8,7 +8,7 @@ MODELLED_NIXL := $(SGLANG)/nixl
 ## engines: the tests that need the real SGLang, Mooncake or NIXL, in .venv-sglang
 engines: $(SGLANG)/.installed $(MODELLED_NIXL)/.unpacked
 	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal -m engines $(ARGS) \
-	    tests/system/hosts tests/system/gpu/test_on_emulator.py tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py --ignore=$(STAND_INS) || test $$? = 5
+	    tests/system/hosts tests/system/gpu/test_on_emulator.py tests/integration tests/unit/fuzzing tests/unit/tools tests/compat/test_mixed_pair.py tests/compat/test_mixed_gpus.py --ignore=$(STAND_INS) || test $$? = 5
 	@PYTHONPATH='$(abspath $(MODELLED_NIXL))' $(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal \
 	    -m engines $(ARGS) $(STAND_INS) || test $$? = 5
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/sglang/pools/test_beside_mooncake.py

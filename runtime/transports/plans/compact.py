@@ -21,7 +21,8 @@ from kvpoll.runtime.transports.plans.ranges import BadRange, Integers, as_bytes
 
 UNLIMITED: Final = sys.maxsize
 
-ORIGIN: Final = np.frombuffer(bytes(8), np.int64)
+_ZERO: Final = bytes(8)
+ORIGIN: Final = np.frombuffer(_ZERO, np.int64)
 """The single number 0."""
 
 NO_RANGES: Final = Copies(*[np.empty(0, np.int64)] * 3)
@@ -103,7 +104,8 @@ class Grid(NamedTuple):
     @property
     def ranges(self) -> int:
         """How many ranges there are before adjacent ones are joined."""
-        return len(self.source.planes) * len(self.source.pages) * len(self.source.slices)
+        planes, pages, _, slices = self.source
+        return len(planes) * len(pages) * len(slices)
 
     @property
     def total(self) -> int:
@@ -222,15 +224,15 @@ class CompactCopies(NamedTuple):
 
 def lists_of(copies: Copies) -> list[Grid]:
     """Return ranges as grids, in their order. Raises BadRange for arrays of another form."""
-    # These are copies, since the caller may change its arrays after they have been checked.
-    source, target, nbytes = columns = [np.array(column) for column in copies]
+    source, target, nbytes = columns = [np.asarray(column) for column in copies]
     for column in columns:
         if column.ndim != 1 or column.dtype.kind not in "iu":
             raise BadRange("source, target and nbytes must be integer arrays of one dimension")
     if not len(source) == len(target) == len(nbytes):
         lengths = f"{len(source)}, {len(target)}, {len(nbytes)}"
         raise BadRange(f"source, target and nbytes differ in length: {lengths}")
-    source, target = source.astype(np.int64, copy=False), target.astype(np.int64, copy=False)
+    # These are copies, since the caller may change its arrays after they have been checked.
+    source, target = source.astype(np.int64), target.astype(np.int64)
     if len(nbytes) == 1:
         return [Grid.listing(source, target, nbytes.item())]
     runs = equal_runs(nbytes.tolist())
@@ -265,6 +267,8 @@ def unpack_grid(packed: PackedGrid) -> Grid:
 
 def _pack_lattice(side: Lattice) -> PackedSide:
     planes, pages, stride, slices = side
+    if pages is slices is ORIGIN:
+        return _bytes(planes), _ZERO, stride, _ZERO
     return _bytes(planes), _bytes(pages), stride, _bytes(slices)
 
 

@@ -174,7 +174,7 @@ def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
 
 def test_a_prefill_that_is_lost_while_idle_costs_decode_no_new_agent(pair: Pair) -> None:
     pair.start("prefill", "decode")
-    pair.serve(3)
+    pair.serve(50)
     pair.prefill.kill()
     until(lambda: not pair.decode.call("ways"), "the loss of prefill")
     time.sleep(3 * NUMBERS["drain_timeout_s"])

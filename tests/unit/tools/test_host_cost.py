@@ -24,9 +24,8 @@ os._exit(0)
 """
 
 
-def test_a_write_has_a_descriptor_for_each_page_and_a_packed_read_one_for_each_plane():
+def test_every_path_posts_one_descriptor_for_each_page_and_plane():
     tests = Path(__file__).parents[2]
     printed = subprocess.check_output([sys.executable, "-P", "-c", ONE_CASE, tests], timeout=600)
     found = json.loads(printed.splitlines()[-1])
-    planes = 80 * 2
-    assert found == {"built-in": 8192 // 64 * planes, "NIC": 8192 // 64 * planes, "NVLink": planes}
+    assert found == dict.fromkeys(("NIC", "NVLink", "built-in"), 8192 // 64 * 80 * 2)

@@ -32,6 +32,10 @@ SHORT_PAGES = replace(SMALL, pages=2048, page_tokens=1, head_dim=16)
 def test_the_kernel_moves_a_request(transport, decode):
     with deterministic():
         hand_over(transport, decode=decode, options=KERNEL)
+    checks = len(kernel.WORD_BYTES)
+    assert [len(gpu.launches) - checks for gpu in GPUS[1 : 2 + bool(decode)]] == [1] * (
+        1 + bool(decode)
+    )
 
 
 @pytest.mark.parametrize("options", [{}, KERNEL], ids=["strided", "kernel"])
@@ -146,4 +150,5 @@ def test_the_option_caps_the_blocks_and_with_them_the_bytes_of_a_launch(monkeypa
 
 @pytest.mark.parametrize("options", [{}, KERNEL], ids=["strided", "kernel"])
 def test_cuda_ipc_shares_a_plane_that_starts_inside_an_allocation(options):
-    write("cuda_ipc", deep(2), 128, inside=4096 + 16, **options)
+    _, on_decode = write("cuda_ipc", deep(2), 128, inside=4096 + 16, **options)
+    assert on_decode

@@ -10,6 +10,7 @@ import sys
 import time
 from dataclasses import dataclass
 from types import SimpleNamespace
+from typing import Any
 
 BYTES_PER_S = 50e9
 
@@ -122,13 +123,13 @@ def _install_as_mooncake(nic: Nic) -> None:
     from kvpoll.runtime.transports.mooncake.transport import MooncakeTransport
 
     # No RDMA device is open, so kvpoll would send the KV itself.
-    setattr(MooncakeTransport, "_write_hazard", lambda _: None)  # noqa: B010
+    setattr(MooncakeTransport, "_uses_tcp", lambda _: False)  # noqa: B010
 
 
 class _MooncakeEngine:
     """Replaces all of Mooncake's ``TransferEngine``.
 
-    Its port is its process id, which tells a writer where to copy the aux rows. That needs a PID
+    Its port is its process id, which tells a peer where to copy the aux rows. That needs a PID
     namespace, in which ids are small enough to be ports.
     """
 
@@ -149,13 +150,13 @@ class _MooncakeEngine:
 
     def batch_transfer_async_write(self, *batch) -> int:
         """Return an id for the batch. Any number above 0 will do."""
-        self._post(*batch)
+        self._post(_libc_with_gil.process_vm_writev, *batch)
         _release_gil()
         return 1
 
     def batch_transfer_async_read(self, *batch) -> int:
-        """Only kvpoll's test of a connection reads, and it ignores the bytes."""
-        self._done_s = self._nic.queue(0)
+        self._post(_libc_with_gil.process_vm_readv, *batch)
+        _release_gil()
         return 1
 
     def get_batch_transfer_status(self, batch_ids: list[int]) -> int:
@@ -172,17 +173,18 @@ class _MooncakeEngine:
         return 1
 
     def batch_transfer_sync_write(self, *batch) -> int:
-        self._post(*batch)
+        self._post(_libc_with_gil.process_vm_writev, *batch)
         return self.get_batch_transfer_status([])
 
-    def _post(self, session: str, sources: list, targets: list, lengths: list) -> None:
+    def _post(self, copy: Any, session: str, own: list, theirs: list, lengths: list) -> None:
         """Queue the whole batch on the NIC, and copy the ranges that are not whole pages."""
         self._done_s = self._nic.queue(sum(lengths))
         pid = int(session.rpartition(":")[2])
-        tail = range(max(0, len(lengths) - AUX_RANGES_MAX), len(lengths))
+        has_pages = lengths[0] % self._nic.page_bytes == 0  # Otherwise it has samples.
+        tail = range(max(0, len(lengths) - AUX_RANGES_MAX) * has_pages, len(lengths))
         aux = [index for index in tail if lengths[index] % self._nic.page_bytes]
         io_vectors = (ctypes.c_long * 2) * len(aux)
-        local = io_vectors(*((int(sources[index]), lengths[index]) for index in aux))
-        remote = io_vectors(*((int(targets[index]), lengths[index]) for index in aux))
-        written = _libc_with_gil.process_vm_writev(pid, local, len(aux), remote, len(aux), 0)
-        assert written >= 0
+        local = io_vectors(*((int(own[index]), lengths[index]) for index in aux))
+        remote = io_vectors(*((int(theirs[index]), lengths[index]) for index in aux))
+        copied = copy(pid, local, len(aux), remote, len(aux), 0)
+        assert copied >= 0
