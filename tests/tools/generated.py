@@ -19,7 +19,8 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from support.generated_runs import run_sample
 from support.histories import DEPLOYMENTS, histories
-from support.history_scenarios import known_limits, scenario_of
+from support.history_scenarios import scenario_of
+from support.waivers import WAITS, beyond_history_limits, beyond_quarantines, pin_waits
 from tools import wide_swarm
 
 from kvpoll.sim.campaigns.swarm import draw_swarm
@@ -157,28 +158,32 @@ class Checked(NamedTuple):
 
     report: list[str]
     waived: set[str]
+    case: object = None
 
 
-def check(out, run):
-    name, scenario, adapter = run
-    limits = set()
-    if isinstance(scenario, int):
-        scenario = swarm_with_failovers(scenario)
-    elif isinstance(scenario, tuple):
-        limits = known_limits(*scenario)
-        scenario = scenario_of(*scenario)
-    elif callable(scenario):
-        scenario = scenario()
-    result = run_sample(scenario, adapter=adapter)
-    limits |= wide_swarm.known_limits(scenario, result)
-    found = [each for each in result.violations if each.invariant not in limits]
+def check(out, run, may_wait=False):
+    name, case, adapter = run
+    if isinstance(case, int):
+        scenario = swarm_with_failovers(case)
+    elif isinstance(case, tuple):
+        scenario = scenario_of(*case)
+    else:
+        scenario = case() if callable(case) else case
+    if not run_sample(scenario, adapter=adapter).violations:
+        return Checked(report=[], waived=set())
+    events = []  # Only these few runs pay for them.
+    result = run_sample(scenario, adapter=adapter, events=events)
+    if isinstance(case, tuple):
+        found = beyond_history_limits(*case, events, may_wait)
+    else:
+        found = beyond_quarantines(scenario, events)
     if not found:
-        return Checked(report=[], waived={each.invariant for each in result.violations})
+        return Checked(report=[], waived=set(result.outcome.violations), case=case)
     path = out / (f"{name}-{adapter}.toml" if adapter else f"{name}.toml")
     path.write_text(write({"title": name, "format": 3} | scenario), encoding="utf-8")
     report = [
         f"kvpoll run {path} --adapter {adapter}" if adapter else f"kvpoll run {path}",
-        *(f"  {each.invariant} on {each.node}: {each.text}" for each in found),
+        *(f"  {problem}" for problem in found),
     ]
     return Checked(report=report, waived=set())
 
@@ -210,6 +215,11 @@ def main():
         help="selects the scenarios, and is the first swarm seed",
     )
     parser.add_argument("--histories", type=int, help="histories of two attempts (default: all)")
+    parser.add_argument(
+        "--pin-waits",
+        action="store_true",
+        help="accept and record the histories in which a leg waits",
+    )
     parser.add_argument("--mixed", type=int, default=2000, help="wide seeds with many faults")
     parser.add_argument("--outlasting", type=int, default=6000, help="wide seeds with one fault")
     parser.add_argument("--jobs", type=int, help="processes (default: one per core)")
@@ -217,17 +227,23 @@ def main():
         "--out", type=Path, default=Path("out/generated"), help="folder for the runs that break"
     )
     given = parser.parse_args()
+    if given.pin_waits and given.histories is not None:
+        parser.error("--pin-waits needs all histories; leave out --histories")
     given.out.mkdir(parents=True, exist_ok=True)
     todo = runs(given.scenarios, given.swarms, given.first_seed)
     todo += history_runs(given.histories, given.first_seed)
     todo += wide_runs(given.mixed, given.outlasting, given.first_seed)
     results = []
     with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
-        for result in pool.imap_unordered(partial(check, given.out), todo, 10):
+        checking = partial(check, given.out, may_wait=given.pin_waits)
+        for result in pool.imap_unordered(checking, todo, 10):
             results.append(result)
             print("".join(f"\r{line}\n" for line in result.report), end="", flush=True)
             print(f"\r{len(results)} of {len(todo)}", end="", file=sys.stderr)
     print(f"\n{summary(results)}")
+    if given.pin_waits:
+        waiting = [each.case for each in results if each.waived & WAITS]
+        pin_waits({case for case in waiting if isinstance(case, tuple)})
     return int(any(result.report for result in results))
 
 

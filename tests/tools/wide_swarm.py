@@ -133,18 +133,3 @@ def outlasting(number):
     scenario["workload"]["requests"] = _requests(draw, times)
     scenario["timing"]["hostile_s"] = lasts_s + 2 * BUSY_S
     return scenario | {"fault": [fault_entry(fault)]}
-
-
-def known_limits(scenario, result):
-    """Return the invariants that break only because a transport without a fence keeps pages.
-
-    Those pages are a leak. They also keep a drain from ending, and may leave no memory for a probe.
-    """
-    is_unfenced = scenario.get("topology", {}).get("transport") == "unfenced"
-    if not is_unfenced or "pages_quarantined" not in result.outcome.marks:
-        return set()
-    limits = {"R1"}
-    for violation in result.violations:
-        if violation.text.endswith(("endpoint_draining", "memory_quarantined")):
-            limits |= {violation.invariant} & {"L4"}
-    return limits

@@ -3,11 +3,14 @@
 import random
 
 import pytest
+from support import waivers
 from support.generated_runs import run_drawn
 from support.histories import DEPLOYMENTS, Deployment, histories
 from support.history_scenarios import ROOM, known_limits, scenario_of
+from support.waivers import beyond_history_limits, pinned_waits
 
 from kvpoll import sim
+from kvpoll.sim.hooks import PrefillHooks
 from kvpoll.spec import trace
 
 REMOVED_ROWS = {
@@ -77,8 +80,38 @@ def test_a_prefill_that_does_not_wait_fails_a_healthy_request(routing):
 def test_the_reference_holds_in_a_sample_of_histories(deployment):
     possible = list(filter(deployment.allows, histories()))
     for history in random.Random("/".join(deployment)).sample(possible, 6):
-        result = run_drawn(scenario_of(history, deployment))
-        assert broken(result) <= known_limits(history, deployment), history
+        events = []
+        run_drawn(scenario_of(history, deployment), events=events)
+        assert beyond_history_limits(history, deployment, events) == [], history
+
+
+def test_a_longer_wait_or_a_leak_is_not_waived_with_the_known_wait():
+    case = (("prefill", "prefill2", "decode2"), Deployment("numbers", "prefill-first"))
+
+    class Leaks(PrefillHooks):
+        def free(self, pair, pages):
+            if pair[0] != ROOM:
+                super().free(pair, pages)
+
+    def beyond(**plan):
+        events = []
+        result = run_drawn(scenario_of(*case), events=events, **plan)
+        assert broken(result) == known_limits(*case) == {"L12", "R1"}
+        return beyond_history_limits(*case, events)
+
+    assert beyond() == []
+    assert beyond(changes=["bootstrap_timeout_s=140"]) == ["Released on P0 came only at 143 s"]
+    [leak] = beyond(hooks=[Leaks])
+    assert "left on an idle node" in leak
+
+
+def test_a_wait_is_waived_only_in_the_histories_that_are_known_to_have_one(monkeypatch):
+    case = min(pinned_waits())
+    events = []
+    run_drawn(scenario_of(*case), events=events)
+    assert beyond_history_limits(*case, events) == []
+    monkeypatch.setattr(waivers, "pinned_waits", set)
+    assert beyond_history_limits(*case, events)
 
 
 @pytest.mark.parametrize("history", ["prefill", "prefill prefill2 decode2"])

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 from support.generated_runs import run_drawn
+from support.waivers import beyond_quarantines
 from tools import wide_swarm
 from tools.generated import check, wide_runs
 
@@ -13,6 +14,7 @@ from kvpoll.proof import prove
 from kvpoll.sim.campaigns.plan import Plan, prepare
 from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Limits, explore
+from kvpoll.sim.hooks import DecodeHooks
 from kvpoll.sim.inputs.topology import TRANSPORTS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decode.receiver import Receiver
@@ -269,7 +271,15 @@ def test_wide_seeds_break_nothing(tmp_path):
 def test_only_the_quarantines_of_a_transport_without_a_fence_are_waived():
     crash = {"kind": "rank_crash", "target": "P0", "for_s": 5, "trigger": {"event": "WritePosted"}}
     unfenced = {"topology": {"transport": "unfenced"}}
-    result = run(crash, **unfenced)
-    assert broken(result) == wide_swarm.known_limits(unfenced, result) == {"R1"}
-    assert wide_swarm.known_limits({"topology": {"transport": "nixl"}}, result) == set()
-    assert wide_swarm.known_limits(unfenced, run(**unfenced)) == set()
+    events = []
+    assert broken(run(crash, **unfenced, events=events)) == {"R1"}
+    assert beyond_quarantines(unfenced, events) == []
+    assert beyond_quarantines({"topology": {"transport": "nixl"}}, events)
+
+    class LeaksOnePage(DecodeHooks):
+        def free(self, pair, pages):
+            super().free(pair, pages[1:])
+
+    events = []
+    assert broken(run(crash, **unfenced, events=events, hooks=[LeaksOnePage])) == {"R1"}
+    assert any("left on an idle node" in text for text in beyond_quarantines(unfenced, events))
