@@ -11,7 +11,7 @@ function addressOf(viewer) {
   for (const name of filters.hiddenLanes) keys.append("hide", name);
   for (const [key, id] of Object.entries(SWITCHES)) keys.set(key, Number(byId(id).checked));
   keys.set("spacing", byId("spacing").value);
-  keys.set("zoom", Number(active.zoom.toPrecision(4)));
+  for (const pane of viewer.panes) keys.append("zoom", Number(pane.zoom.toPrecision(7))); // Fit gives each its own
   return `#${keys}`;
 }
 
@@ -26,7 +26,8 @@ function restoreAddress(viewer) {
   viewer.hideLanes(keys.getAll("hide"));
   for (const [key, id] of Object.entries(SWITCHES)) if (keys.has(key)) byId(id).checked = keys.get(key) === "1";
   if (["order", "time"].includes(keys.get("spacing"))) byId("spacing").value = keys.get("spacing");
-  for (const each of viewer.panes) each.zoom = Number(keys.get("zoom")) || ROW_HEIGHT;
+  const zooms = keys.getAll("zoom");
+  viewer.panes.forEach((each, number) => each.zoom = Number(zooms[number] ?? zooms[0]) || ROW_HEIGHT);
   viewer.active = pane;
   viewer.filter();
   viewer.reveal(pane, event);

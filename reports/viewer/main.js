@@ -46,7 +46,7 @@ class Viewer {
   }
 
   fillStory(steps) {
-    this.story = steps.map((step, number) => ({...step, button: stepElement(step, number)}));
+    this.story = steps.map((step, number) => ({...step, button: stepElement(step, number, this.panes.map(pane => pane.run))}));
     const subject = byId("request").value;
     for (const {run, event, button} of this.story) {
       button.addEventListener("click", () => {
@@ -222,6 +222,10 @@ class Viewer {
     if (!other) return;
     if (other.root.hidden) this.showPane(other);
     other.follow(before);
+    // Several rows of one run may lead to the same row of the other.
+    const {from, to} = this.lastSwitch ?? {}, row = to === before.selected ? other.events.indexOf(from) : -1;
+    if (row >= 0) other.show(row);
+    this.lastSwitch = {from: before.selected, to: other.selected};
     this.activate(other);
   }
 

@@ -2,6 +2,7 @@
 
 const ALL = -1;
 const ABOUT_A_NODE = ["HealthReported", "Stalled", "Surveyed"]; // routine events that the view of one node shows
+const RECURRING = ["CollectiveEntered", "HealthReported"]; // events that are the same only at the same moment
 const SETUP_MAX = 40; // events without a request that are shown before the selected request begins
 
 /** The number of leading items of an ascending array that are below `value`. */
@@ -64,6 +65,7 @@ class Run {
     this.troubles = this.events.filter(event => event.note.tone === "violation"); // with the steps that no row explains
     this.blows = data.blows.map(index => this.events[index]);
     this.harm = this.events[data.harm];
+    this.overdueSince = new Map(data.overdue.map(([index, t]) => [this.events[index], t]));
     this.downtimes = this.findDowntimes();
     this.unreleased = new Set(data.unreleased.map(String));
     for (const [index, leads] of Object.entries(data.leads)) {
@@ -188,7 +190,7 @@ function shareRelated(from, to) {
   }
 }
 
-/** Links each event to its twin in the other run: the same occurrence of the same thing, on the same node. */
+/** Links each event to its twin in the other run: the same thing on the same node, at the same time or else as the same occurrence. */
 function matchRuns(one, other) {
   shareRelated(one, other);
   shareRelated(other, one);
@@ -198,9 +200,16 @@ function matchRuns(one, other) {
   };
   const theirs = groupBy(other.events, keyIn(other));
   for (const [key, events] of groupBy(one.events, keyIn(one))) {
-    theirs.get(key)?.slice(0, events.length).forEach((twin, nth) => {
-      twin.twin = events[nth];
-      events[nth].twin = twin;
-    });
+    const others = theirs.get(key) ?? [], othersAt = groupBy(others, event => event.t), isSingle = event => !event.twin;
+    for (const [t, own] of groupBy(events, event => event.t)) pairInOrder(own, othersAt.get(t) ?? []);
+    pairInOrder(events.filter(isSingle), others.filter(isSingle));
   }
+}
+
+function pairInOrder(events, others) {
+  others.slice(0, events.length).forEach((twin, nth) => {
+    if (RECURRING.includes(twin.note.type) && Math.abs(twin.t - events[nth].t) > TWINS_APART_S) return;
+    twin.twin = events[nth];
+    events[nth].twin = twin;
+  });
 }

@@ -305,6 +305,7 @@ def _run(shown: Shown, common_defects: set[str]) -> dict[str, Any]:
         "focus": request.get(shown.focus, -1),
         "blows": shown.story.blows,
         "harm": shown.story.harm,
+        "overdue": list(shown.story.overdue.items()),
         "started": shown.started,
         "hosts": dict(shown.hosts),
         "lanes": list(timeline.roles.items()),

@@ -266,7 +266,6 @@ class Pane {
     // A violation's evidence does not fit in a row. The headline or the detail pane has it.
     const label = note.invariant ? `${note.invariant} violated` : note.label;
     const made = element("div", `row ${note.tone}${lead ? " lead" : ""}`, time, only, ...who, ...tag, element("span", "label", label));
-    made.classList.toggle("tall", this.rowHeight === ROW_HEIGHT);
     Object.assign(made, {title: `${node.name}: ${note.label}${lead ? ` (${lead})` : ""}`, role: "option", ariaSelected: String(row === this.row)});
     Object.assign(made.style, {top: `${this.rowTop(row)}px`, height: `${this.rowHeight}px`});
     made.dataset.row = row;

@@ -4,12 +4,14 @@ rank has given up, and what the requests have suffered.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Final
 
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.sim.inputs.faults import table
 from kvpoll.spec import trace
+from kvpoll.spec.evidence.liveness import ProbeUnanswered
 from kvpoll.spec.invariants.catalogue import Severity, with_severity
 
 STRIKE_MARK: Final = "fault:"
@@ -31,6 +33,7 @@ class Story:
     * strikes: the kind of fault that has its effect at an event other than its beginning.
     * blows: all events at which a fault has its effect, in order.
     * last_tries: the failed registrations after which a running rank never tries again.
+    * overdue: for an unanswered request that is reported only when the run ends, its deadline.
     * harm: the first outage, else the first hang, else the first failed request, else None.
     """
 
@@ -41,6 +44,7 @@ class Story:
         self.blows: list[int] = []
         self._find_faults()
         self.last_tries = set(self._last_tries())
+        self.overdue = self._overdue()
         self.harm = self._harm()
 
     def label(self, index: int, plain: str) -> str:
@@ -113,13 +117,24 @@ class Story:
                 yield from (at for at in stopped if event.t - events[at].t >= GIVEN_UP_AFTER_S)
         yield from (at for at in failed.values() if events[-1].t - events[at].t >= GIVEN_UP_AFTER_S)
 
+    def _overdue(self) -> dict[int, float]:
+        """Only the end of a run shows that a request has waited behind one that never ends."""
+        events = self._timeline.events
+        admitted_t = {event.rid: event.t for event in events if isinstance(event, trace.Admitted)}
+        deadlines = {}
+        for index in self._timeline.blamed:
+            evidence = events[index].evidence
+            if isinstance(evidence, ProbeUnanswered) and events[index].t == events[-1].t:
+                deadlines[index] = admitted_t.get(evidence.rid, math.inf) + evidence.bound_s
+        return {index: t for index, t in deadlines.items() if t < events[-1].t}
+
     def _harm(self) -> int | None:
         events = self._timeline.events
         for severity in (Severity.OUTAGE, Severity.HANG):
             invariants = with_severity(severity)
-            for index in self._timeline.blamed:
-                if events[index].invariant in invariants:
-                    return index
+            found = [at for at in self._timeline.blamed if events[at].invariant in invariants]
+            if found:
+                return min(found, key=lambda at: self.overdue.get(at, events[at].t))
         for index, event in enumerate(events):
             if isinstance(event, trace.Resulted) and not event.ok:
                 return index

@@ -14,6 +14,8 @@ from support.recordings import SglangStory
 from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.sim.outcomes.catalogue import known_races
+from kvpoll.spec.protocol import load
 
 playwright = pytest.importorskip("playwright.sync_api")
 expect = playwright.expect
@@ -33,7 +35,9 @@ def browser():
     if shutil.which("chromium") is None:
         pytest.skip("install Debian's chromium to test the page")
     with playwright.sync_playwright() as driver:
-        yield driver.chromium.launch(executable_path=shutil.which("chromium"))
+        yield driver.chromium.launch(
+            executable_path=shutil.which("chromium"), ignore_default_args=["--hide-scrollbars"]
+        )
 
 
 @pytest.fixture(scope="module")
@@ -180,7 +184,8 @@ def sheet_height(page):
 
 
 def row_distances(page):
-    tops = page.locator(".row, .pause").evaluate_all("rows => rows.map(row => row.offsetTop)")
+    # In one call, since a scrollbar that appears has the rows drawn again.
+    tops = page.evaluate("[...document.querySelectorAll('.row, .pause')].map(row => row.offsetTop)")
     return {lower - upper for upper, lower in pairwise(sorted(tops))}
 
 
@@ -403,8 +408,8 @@ def test_a_lead_is_a_link(view):
 
 def overlaps(pane):
     """Return the texts of the rows and bands that cover a part of the next."""
-    boxes = pane.locator(".row, .pause").evaluate_all(
-        "rows => rows.map(row => [row.offsetTop, row.offsetHeight, row.textContent])"
+    boxes = pane.evaluate(
+        "pane => [...pane.querySelectorAll('.row, .pause')].map(row => [row.offsetTop, row.offsetHeight, row.textContent])"
     )
     return [
         text for (top, size, text), (below, *_) in pairwise(sorted(boxes)) if top + size > below
@@ -427,6 +432,54 @@ def test_a_small_window_with_every_panel_open_is_usable(view):
         expect(label).to_be_in_viewport(ratio=1)
         assert label.evaluate("label => label.scrollWidth <= label.clientWidth")
     assert page.evaluate("document.documentElement.scrollHeight") == 768
+
+
+CUT_OFF = """() => {
+    const all = selector => [...document.querySelectorAll(selector)];
+    const heightOf = made => Math.max(made.scrollHeight, made.offsetHeight);
+    const labels = all(".row > *").filter(made => heightOf(made) > made.parentElement.offsetHeight);
+    const headings = all(".step > :first-child").filter(made => made.scrollWidth > made.clientWidth);
+    const overview = all("#overview").filter(made => made.scrollHeight > made.clientHeight);
+    return [...labels, ...headings, ...overview].map(made => made.textContent);
+}"""
+
+SHOWN_IN_BOTH = """() => {
+    const [own, other] = [".active", ".pane:not(.active)"].map(pane => document.querySelector(pane));
+    const texts = pane => [".where", ".detail h3"].map(part => pane.querySelector(part)?.textContent.replace(/event \\d+ of \\d+/, ""));
+    return String(texts(own)) === String(texts(other));
+}"""
+
+IN_CI = ("pp-abort", "sglang-21299", "sglang-33740", "sglang-36928")
+
+
+def every_race():
+    others = {race.name for race in known_races(load())} - {*IN_CI}
+    return [*IN_CI, *(pytest.param(name, marks=pytest.mark.long) for name in sorted(others))]
+
+
+@pytest.mark.parametrize("name", every_race())
+def test_a_small_window_cuts_nothing_off_and_parts_at_a_real_difference(view, name):
+    page = view(name, width=1024, height=768)
+    page.check("#show-overview")
+    assert page.evaluate(CUT_OFF) == []
+    for button in page.locator("#steps button").all():
+        button.click()
+        assert page.evaluate(CUT_OFF) == []
+        if "Runs part" in button.inner_text():
+            assert not page.evaluate(SHOWN_IN_BOTH)
+    press(page, "0")
+    assert page.evaluate(CUT_OFF) == []
+
+
+def test_a_disagreement_parts_on_the_odd_rank_and_dates_its_outage(view):
+    _, parting, _, outage = steps(view("sglang-21299"))
+    assert "only in before-sglang-21299 D0/tp2: enters collective preallocation" in parting
+    assert "Outage from 90 s At 481 s, R: L4 violated: request probe0" in outage
+
+
+def test_runs_can_part_at_a_report_of_health(view):
+    parting, _ = steps(view("sglang-33740"))
+    assert "Runs part at 0 s, only in the broken run R: reports healthy" in parting
 
 
 def test_no_row_covers_another_at_any_zoom(view):
@@ -465,6 +518,26 @@ def test_a_link_restores_the_view_also_in_an_open_tab(view):
     other.reload()
     other.wait_for_selector(".row")
     assert controls(other) == expected
+
+
+def test_a_link_restores_the_zoom_of_each_run(view):
+    page = view("pp-abort")
+    press(page, "0")
+    page.wait_for_url(re.compile(r"zoom=\d+\.\d+"))
+    other = view("pp-abort")
+    other.goto(page.url)
+    other.reload()
+    other.wait_for_selector(".row")
+    assert controls(other)[1] == pytest.approx(controls(page)[1], abs=0.1)
+
+
+def test_switching_twice_returns_to_the_event(view):
+    page = view("pp-abort")
+    for step in "1234":
+        press(page, step)
+        before = page.locator(".active .where").inner_text()
+        press(page, "o", "o")
+        expect(page.locator(".active .where")).to_have_text(before)
 
 
 def test_the_next_violation_keeps_the_hidden_ranks(view):
