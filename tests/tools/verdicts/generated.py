@@ -93,6 +93,8 @@ def _fault(rng, kind, topology):
             fault[name] = rng.choice(others)
         else:
             fault[name] = rng.choice(VALUES[name])
+    if kind.name == "write_late":  # Without a delay, it would do nothing.
+        fault["late_s"] = fault["late_s"] or 3
     return fault
 
 
