@@ -143,7 +143,7 @@ def _content(lines: Lines) -> Lines:
 
 def _detect(path: Path, lines: Lines, is_header: IsHeader) -> tuple[Container, Rows]:
     """Skip any title, and return the container that the next line begins, with its rows."""
-    titles = []
+    titles: list[tuple[int, str]] = []
     for number, line in itertools.islice(_content(lines), TITLE_LINES_MAX + 1):
         rest = itertools.chain([(number, line)], lines)
         if _OPEN_OBJECT.fullmatch(line):

@@ -16,7 +16,7 @@ class Guide(NamedTuple):
     advice: str
     page: str
 
-    def as_json(self) -> dict[str, str]:
+    def as_json(self) -> dict[str, object]:
         """Return what an answer shows of it."""
         return {key: value for key, value in self._asdict().items() if key != "keywords"}
 

@@ -59,7 +59,7 @@ def _transfer_config(flags: list[Flag]) -> dict[str, Any] | None:
         return recipes.json_object(_with_plain_numbers(flags[-1][1]), "--kv-transfer-config")
     config: dict[str, Any] = {}
     for name, text in dotted:
-        value = text.split(",") if name.endswith("+") else _value_of(text)
+        value: Any = text.split(",") if name.endswith("+") else _value_of(text)
         for key in reversed(name.removesuffix("+").split(".")[1:]):
             value = {key: value}
         _merge(config, value)
