@@ -18,7 +18,7 @@ import numpy as np
 from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, Mapped, space_of, uploaded
 from kvpoll.runtime.transports.gpu.strided import StridedCopies
 from kvpoll.runtime.transports.interface import TransportError, one_line
-from kvpoll.runtime.transports.plans.compact import UNLIMITED, Grid, Lattice
+from kvpoll.runtime.transports.plans.compact import Grid, Lattice
 from kvpoll.runtime.transports.plans.plan import checked
 from kvpoll.runtime.transports.plans.ranges import BadRange, Integers, Space
 
@@ -104,7 +104,7 @@ class KernelCopies:
         source, target: memory that this GPU reaches.
         """
         checked([grid], source, target)
-        for window in grid.windows(self.launch_bytes, UNLIMITED, UNLIMITED):
+        for window in grid.windows(self.launch_bytes):
             table, word_bytes = _table(window, source, target)
             blocks = min(self._blocks, math.ceil(window.total / (word_bytes * BLOCK_WORDS)))
             self._kernel[(blocks,)](

@@ -159,16 +159,16 @@ class Grid(NamedTuple):
         """Return the copy from such a buffer into the target."""
         return self.flipped().gathered(at).flipped()
 
-    def windows(self, bytes_max: int, ranges_max: int, pages_max: int) -> Iterator[Grid]:
+    def windows(self, bytes_max: int, ranges_max: int = UNLIMITED) -> Iterator[Grid]:
         """Yield grids within these limits that have the same bytes, in the same order."""
         source, target, nbytes = self
         pages, slices = len(source.pages), len(source.slices)
         fitting = min(ranges_max, bytes_max // nbytes)
-        if fitting >= self.ranges and pages <= pages_max:
+        if fitting >= self.ranges:
             yield self
             return
-        pages_at_once = min(pages_max, fitting // slices)
-        planes_at_once = fitting // (pages * slices) if pages <= pages_at_once else 1
+        pages_at_once = fitting // slices
+        planes_at_once = fitting // (pages * slices)
         # Windows share these arrays, by whose identity a GPU's index is uploaded only once.
         page_lists = [(source.pages[at], target.pages[at]) for at in spans(pages, pages_at_once)]
         for planes, (source_pages, target_pages), within in product(

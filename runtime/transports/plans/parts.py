@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from kvpoll.runtime.transports.plans.compact import ORIGIN, UNLIMITED, Grid, Lattice, spans
+from kvpoll.runtime.transports.plans.compact import ORIGIN, Grid, Lattice, spans
 from kvpoll.runtime.transports.plans.memcpy import page_runs
 from kvpoll.runtime.transports.plans.plan import Plan
 from kvpoll.runtime.transports.plans.ranges import Integers, Space
@@ -186,7 +186,7 @@ class Cutter:
             if pages > 1:
                 smaller = self._blocks(grid, self.ranges_max)
             else:
-                smaller = map(_Runs.of, grid.windows(self.bytes_max, self.ranges_max, UNLIMITED))
+                smaller = map(_Runs.of, grid.windows(self.bytes_max, self.ranges_max))
             for each in smaller:
                 yield from self._direct(each)
             return

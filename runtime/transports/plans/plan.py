@@ -25,6 +25,7 @@ from kvpoll.runtime.transports.plans.compact import (
     equal_runs,
     lists_of,
     pack_grid,
+    spans,
 )
 from kvpoll.runtime.transports.plans.ranges import BadRange, Integers, Space
 
@@ -85,26 +86,35 @@ class Plan:
         Each is one grid or some lists, and has one kind of memory on each side.
 
         stays_grid: says which grids will not be listed, so that only their pages count as ranges.
+            Their windows have all planes of some pages, and so leave that order.
         """
         lists: list[Grid] = []
         free_bytes = free_ranges = 0
-        for whole in self.by_kind():
-            limit = UNLIMITED if stays_grid(whole) else ranges_max
-            for grid in whole.windows(bytes_max, limit, pages_max=ranges_max):
-                fits = grid.is_list and grid.total <= free_bytes and grid.ranges <= free_ranges
-                if lists and not (fits and self.kinds(grid) == self.kinds(lists[0])):
-                    yield Plan(lists, self.source, self.target)
-                    lists = []
-                if not grid.is_list:
-                    yield Plan([grid], self.source, self.target)
-                    continue
-                if not lists:
-                    free_bytes, free_ranges = bytes_max, ranges_max
-                lists.append(grid)
-                free_bytes -= grid.total
-                free_ranges -= grid.ranges
+        for grid in self._cut(bytes_max, ranges_max, stays_grid):
+            fits = grid.is_list and grid.total <= free_bytes and grid.ranges <= free_ranges
+            if lists and not (fits and self.kinds(grid) == self.kinds(lists[0])):
+                yield Plan(lists, self.source, self.target)
+                lists = []
+            if not grid.is_list:
+                yield Plan([grid], self.source, self.target)
+                continue
+            if not lists:
+                free_bytes, free_ranges = bytes_max, ranges_max
+            lists.append(grid)
+            free_bytes -= grid.total
+            free_ranges -= grid.ranges
         if lists:
             yield Plan(lists, self.source, self.target)
+
+    def _cut(
+        self, bytes_max: int, ranges_max: int, stays_grid: Callable[[Grid], bool]
+    ) -> Iterator[Grid]:
+        for grid in self.by_kind():
+            if stays_grid(grid):
+                for pages in spans(len(grid.source.pages), ranges_max):
+                    yield from grid.pick(pages=pages).windows(bytes_max)
+            else:
+                yield from grid.windows(bytes_max, ranges_max)
 
     def by_kind(self) -> Iterator[Grid]:
         """Yield the grids, split wherever a side changes between host and GPU memory."""

@@ -32,7 +32,6 @@ from kvpoll.runtime.transports.plans.compact import (
     Grid,
     PackedGrid,
     pack_grid,
-    spans,
     unpack_grid,
 )
 from kvpoll.runtime.transports.plans.plan import Plan
@@ -175,17 +174,12 @@ class OfferPeer(SendingPeer):
 
     def frames(self, plan: Plan) -> Iterator[Any]:
         """Yield what is offered, and the windows whose bytes are sent."""
-        for grid in plan.grids:
-            if not grid.is_list:
-                for pages in spans(len(grid.source.pages), ITEMS_MAX):
-                    yield from self._offers(
-                        Plan([grid.pick(pages=pages)], plan.source, plan.target)
-                    )
-        lists = Plan([grid for grid in plan.grids if grid.is_list], plan.source, plan.target)
         has_gpu = plan.source.has_device or plan.target.has_device
-        for window in lists.windows(UNLIMITED, ITEMS_MAX):
-            # A link between GPUs may not reach host memory, so such ranges go over tcp.
-            if has_gpu and not any(window.kinds()):
+        for window in plan.windows(UNLIMITED, ITEMS_MAX, stays_grid=lambda grid: not grid.is_list):
+            if not window.grids[0].is_list:
+                yield from self._offers(window)
+            elif has_gpu and not any(window.kinds()):
+                # A link between GPUs may not reach host memory, so such ranges go over tcp.
                 yield from super().frames(window)
             else:
                 yield _Offered(window)

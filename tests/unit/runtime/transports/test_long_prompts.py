@@ -86,6 +86,15 @@ def test_the_windows_of_a_plan_have_its_bytes_in_its_order(
         planned(CompactCopies(copies.grids), Space([size(source)]), too_small)
 
 
+def test_a_frame_with_a_grid_has_all_planes_of_some_pages():
+    """Plane by plane, each frame would repeat the page list, and take a launch."""
+    layout = Layout(tuple(range(40)), pages=100, page_tokens=1, heads=1, head_dim=4)
+    space = Space([layout.total_bytes])
+    plan = planned(Copier(layout, layout).plan(range(100), range(100)), space, space)
+    windows = plan.windows(1 << 20, ranges_max=60, stays_grid=lambda grid: True)
+    assert [window.grids[0].ranges for window in windows] == [80 * 60, 80 * 40]
+
+
 def moved(part, is_read):
     """(own, theirs) of each byte that a part moves to or from the pool."""
     pairs = byte_pairs(
