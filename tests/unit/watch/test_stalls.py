@@ -59,6 +59,22 @@ def test_a_prefill_that_computes_does_not_excuse_a_transfer(kind, stuck, tmp_pat
 
 
 @BOTH
+def test_a_hang_is_an_outage_although_prefill_uses_most_of_the_clients_patience(kind, tmp_path):
+    play = warmed(kind, tmp_path)
+    play.add(4.0, play.state(play.prefill, "computing", 60))
+    play.requests(5.0, 5.0, 6, play.request, "completion", 5, compute_s=3.5)
+    assert outages(play.report(45)) == [("completion-lost", 6, True)]
+
+
+@BOTH
+def test_a_batch_of_long_prompts_whose_transfers_take_seconds_is_no_outage(kind, tmp_path):
+    play = warmed(kind, tmp_path)
+    play.add(4.0, play.state(play.prefill, "long_step", 40))
+    play.requests(4.0, 0.01, 8, play.request, compute_s=40, transfer_s=10)
+    assert play.report(65).verdict == "holds"
+
+
+@BOTH
 def test_a_paused_prefill_is_an_outage_until_the_pair_serves_again(kind, tmp_path):
     play = warmed(kind, tmp_path)
     play.add(4.0, play.state(play.prefill, "paused", 40))

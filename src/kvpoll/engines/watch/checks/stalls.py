@@ -23,6 +23,12 @@ from kvpoll.spec.invariants.monitor import Recent
 IN_VAIN_S: Final = 3.0
 """A client that leaves sooner than this has left early."""
 
+STUCK_S: Final = 1.0
+EARLIER_S: Final = 4.0
+"""Prefill may have used most of a client's patience. So if a request has been stuck for this long,
+so much of its earlier wait counts too.
+"""
+
 REQUESTS: Final = 5
 """A stall needs so many requests that have waited in vain."""
 
@@ -76,8 +82,10 @@ def starved(sides: Sides, at: Moment) -> Starved | None:
     involved = (rank, *sides.prefills)
     gap_t = max(Moment(each, each.gap_t).on(rank) for each in involved)
     alive_t, last_t = rank.work.alive.around(at.t)
-    began_t = max(blame.since_t, gap_t, alive_t, rank.since_t, _progress_t(blame.signs, at))
-    if min(at.t, last_t) - began_t < IN_VAIN_S:
+    arrived_t = min(causes.began_of(each).on(rank) for each in (leg, *sides.prefill))
+    waits_t = max(arrived_t, blame.since_t - EARLIER_S)
+    began_t = max(waits_t, gap_t, alive_t, rank.since_t, _progress_t(blame.signs, at))
+    if min(at.t, last_t) < max(began_t + IN_VAIN_S, blame.since_t + STUCK_S):
         return None
     if blame.cause == DECODE_MISSED:
         # Prefill also keeps a request whose client has left decode early, so its wait says little.
