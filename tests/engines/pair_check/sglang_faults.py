@@ -7,11 +7,13 @@
 """
 
 import os
+import tempfile
 import threading
 import time
 from importlib import import_module
 from pathlib import Path
 
+from prometheus_client import values
 from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer
 from sglang.srt.distributed.device_communicators.mooncake_transfer_engine import (
     MooncakeTransferEngine,
@@ -23,6 +25,11 @@ import_module("tools.confirm.nixl_on_cpu")
 
 FOLDER = Path(os.environ[DELAY]).parent
 AUX_BYTES_MAX = 4096
+
+# The fork server has imported the library without this, so the schedulers' metrics would be lost.
+os.environ["PROMETHEUS_MULTIPROC_DIR"] = tempfile.mkdtemp(dir=FOLDER)
+values.ValueClass = values.MultiProcessValue()
+
 transfer = MooncakeTransferEngine.batch_transfer_sync
 run = CommonKVBootstrapServer.run
 

@@ -1,6 +1,7 @@
 """`kvpoll doctor --pair` on SGLang, with its own backends and with kvpoll's."""
 
 import contextlib
+import re
 
 import pytest
 
@@ -9,6 +10,7 @@ from engines.pair_check.sglang_pairs import CheckedPair
 
 # isort: split
 from engines.pair_check.checking import checked
+from engines.sglang.support.legs import ADMIN_KEY, administer
 from engines.support.routers import start_router
 from support import processes
 from support.waiting import until
@@ -21,7 +23,8 @@ OTHER_ROPE = '{"rope_parameters": {"rope_type": "default", "rope_theta": 500}}'
 
 @pytest.fixture(scope="module", params=["mooncake", "kvpoll"])
 def pair(request, model, tmp_path_factory):
-    with running(CheckedPair(model, tmp_path_factory.mktemp("pair"), request.param)) as started:
+    folder = tmp_path_factory.mktemp("pair")
+    with running(CheckedPair(model, folder, request.param, ADMIN_KEY)) as started:
         yield started
 
 
@@ -36,7 +39,9 @@ def other_decode(pair, *arguments):
 
 
 def test_a_healthy_pair_passes_and_counts_no_failure(pair):
-    assert checked(pair, status=0)["servers"].startswith("SGLang ")
+    notes = checked(pair, status=0)
+    assert notes["servers"].startswith("SGLang ")
+    assert re.search(r"a transfer of \S+ MB took \S+ ms, and the queues", notes["transfer"])
     for server in pair.servers:
         assert set(+server.transfers()) <= {"ok"}
         until(lambda server=server: server.held() == 0, "the pages are free")
@@ -77,11 +82,24 @@ def test_the_api_key_is_used(pair):
         checked(pair, "--api-key", "sesame", status=0)
 
 
+@pytest.mark.parametrize("mode", ["abort", "in_place"])
+def test_a_paused_prefill_is_found(pair, mode):
+    administer(pair.prefill, "pause_generation", mode=mode)
+    try:
+        note = checked(pair, "--limit-s", "10", status=1)["transfer"]
+        assert "prefill takes no requests" in note
+    finally:
+        administer(pair.prefill, "continue_generation")
+        until(lambda: pair.prefill.held() == pair.decode.held() == 0, "the requests have ended")
+
+
 @pytest.mark.parametrize(("name", "step_s"), [("decode", 5), ("prefill", 35)])
 def test_a_slow_pair_gets_no_verdict(pair, name, step_s):
     getattr(pair, name).slow_down(step_s)
     try:
-        assert "load can explain" in checked(pair, "--limit-s", "35", status=4)["transfer"]
+        # A scheduler reports its load only every few steps, so its work may not show.
+        note = checked(pair, "--limit-s", "35", status=4)["transfer"]
+        assert "load can explain" in note or f"No request runs on {name}" in note
     finally:
         getattr(pair, name).slow_down(0)
         until(lambda: pair.prefill.held() == pair.decode.held() == 0, "the requests have ended")

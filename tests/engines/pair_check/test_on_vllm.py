@@ -5,6 +5,7 @@ import signal
 import time
 
 import pytest
+import requests
 
 # sets the environment of vLLM's import
 from engines.pair_check.vllm_pairs import CheckedPair
@@ -13,7 +14,7 @@ from engines.pair_check.vllm_pairs import CheckedPair
 from engines.pair_check.checking import checked
 from engines.support.routers import start_router
 from engines.watch.stock_vllm import StockPair
-from engines.watch.watching import validated
+from engines.watch.watching import switched_on, validated
 from support import processes
 from support.pair_servers import proxy
 
@@ -49,10 +50,20 @@ def test_the_watcher_finds_a_pair_healthy_after_the_decoys(model, tmp_path):
     assert (report["verdict"], report["moved"], report["paired"]) == ("holds", 5, 5)
 
 
+def test_load_is_not_blamed_for_a_paused_prefill_or_stalled_reads(model, tmp_path):
+    with running(StockPair(model, tmp_path)) as stock:
+        requests.post(f"{stock.prefill.url}/pause", params={"mode": "keep"}, timeout=60)
+        assert "It is paused" in checked(stock, "--limit-s", "10", status=1)["transfer"]
+        requests.post(f"{stock.prefill.url}/resume", timeout=60)
+        with switched_on(tmp_path / "stall"):
+            assert "waits for the KV" in checked(stock, "--limit-s", "35", status=1)["transfer"]
+
+
 def test_a_healthy_pair_passes_and_counts_no_failure(pair):
     notes = checked(pair, status=0)
     assert notes["servers"].startswith("vLLM 0.")
     assert ("other prompts" in notes["transfer"]) == (pair.connector == "nixl")
+    assert "On average, a transfer" in notes["transfer"]
     time.sleep(2)
     for server in pair.servers:
         assert set(+server.transfers()) == ({"ok"} if pair.connector == "kvpoll" else set())

@@ -152,7 +152,7 @@ def test_a_threshold_that_would_pass_any_kv_gives_no_verdict(doctor, connector):
     [
         ("hangs", 0, 1, "waits for the KV"),
         ("hangs", 3, 4, "load can explain"),
-        ("stalls", 0, 4, "so it is stuck, or in one very long step"),
+        ("stalls", 0, 4, "so it is stuck, or its steps are very long"),
         ("paused", 0, 1, "It is paused"),
     ],
 )

@@ -51,8 +51,8 @@ def stuck(server: Server) -> Hang:
     """Return the hang of a server that reports neither work nor that it is idle."""
     return Hang(
         "unclear",
-        f"No request runs on {server.role} by its last report, so it is stuck, or in one very long "
-        "step, as for a long prompt or while it compiles kernels",
+        f"No request runs on {server.role} by its last report, so it is stuck, or its steps are "
+        "very long, as for a long prompt or while it compiles kernels",
     )
 
 

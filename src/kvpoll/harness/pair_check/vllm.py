@@ -154,7 +154,6 @@ class Vllm:
         size_bytes = decode.of("vllm:nixl_bytes_transferred_sum")
         if transfer_s is None:
             transfer_s = decode.mean("kvpoll_transfer_latency_ms", 1e-3)
-            size_bytes = prefill.of("kvpoll_bytes_written_total")
         requests = decode.of(f"{QUEUE_TIME}_count")
         if transfer_s is None or requests <= 0:
             return Timing(transfer_s)
