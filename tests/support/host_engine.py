@@ -103,6 +103,11 @@ class HostEngine(Engine):
         """Return how many pages of a request have received some bytes."""
         return self.pages.written(self.requests[room, 0].pages)
 
+    def prefills_being_read(self):
+        """Return from how many prefill ranks the library is reading a part."""
+        generations = self.endpoint.transport.reader._peers.copy().values()
+        return sum(peer.holds > 0 for peers in generations for peer in peers.copy().values())
+
     def account(self):
         """Return what is wrong or still held. Every value is 0 on an idle, healthy engine."""
         health = self.endpoint.health()

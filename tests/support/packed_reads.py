@@ -46,6 +46,9 @@ class Packing:
 
         Packer.pack, Bounce.give_back = counted, overwritten
 
+    def has_packer(self):
+        return self.endpoint.transport.packer is not None
+
     def buffers(self):
         """Return how many gathers there have been, and how many buffers are held."""
         return self.packs, len(self.endpoint.transport.bounces._lent)

@@ -29,6 +29,7 @@ pytestmark = [
     pytest.mark.skipif(not driver.FOLDER, reason="make test-cuda installs the libraries"),
 ]
 
+STAGING_BUFFERS = 4
 REQUEST_BYTES = 12 * len(LAYOUT.planes) * LAYOUT.page_bytes
 
 
@@ -101,13 +102,18 @@ def test_a_recipe_takes_the_librarys_link_and_maps_the_pool_once(tmp_path, name,
         decode = cluster.decode(prepare=recipe.prepare, settings=settings, **recipe.machines[1])
         mapper, owner = (decode, prefill) if recipe.way == "reads" else (prefill, decode)
         assert decode.call("library") == versions[release]
-        # The first contact maps one allocation more: a tensor that no cache or view holds yet, or
-        # decode's scratch.
-        extra = recipe.transport == "nixl" and (recipe.way == "writes" or not keeps)
+        imports = set()
         for served in (1, 2, 3):
             assert cluster.serve(prefill, decode) == {"ok"} and paths(decode) == [recipe.way]
             assert mapper.call("count", "peer_bytes") == recipe.maps * served * REQUEST_BYTES
-            assert mapper.call("count", "imports") == recipe.maps * (len(LAYOUT.planes) + extra)
+            imports.add(mapper.call("count", "imports"))
+        # A view also holds prefill's buffers. NIXL's first contact maps one allocation more, unless
+        # that happens to be one which its cache then keeps.
+        packs = recipe.way == "reads" and prefill.call("has_packer")
+        wanted = len(LAYOUT.planes) + STAGING_BUFFERS * (packs and not keeps)
+        extra = recipe.transport == "nixl" and (recipe.way == "writes" or not keeps)
+        extras = (0, 1) if keeps and packs else (extra,)
+        assert imports in [{recipe.maps * (wanted + each)} for each in extras]
         assert owner.call("count", "imports") == 0
         assert [each.call("count", "calls_without_context") for each in (prefill, decode)] == [0, 0]
         log = decode.place.log.read_text()

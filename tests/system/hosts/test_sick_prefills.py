@@ -62,8 +62,8 @@ def test_a_prefill_that_dies_under_a_read_fails_no_request_of_another(fleet, ran
     decode.limit(50)
     [lost] = fleet.admit(sick, decode, pages=1200)
     [other] = fleet.admit(healthy, decode, pages=600)
-    until(lambda: decode.call("arrived", lost), "the first read")
-    until(lambda: decode.call("arrived", other), "the second read")
+    # Packed pages show only when the whole read has ended.
+    until(lambda: decode.call("prefills_being_read") == 2, "both reads")
     sick.kill()
     assert fleet.finish(decode, [other]) == {"ok": 1}
     assert fleet.finish(decode, [lost]) == {"prefill_lost": 1}
