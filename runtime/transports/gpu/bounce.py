@@ -19,7 +19,7 @@ import numpy as np
 
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.gpu import cuda_device
-from kvpoll.runtime.transports.gpu.cuda_device import Staged, Wait
+from kvpoll.runtime.transports.gpu.cuda_device import Staged, Wait, uploaded
 from kvpoll.runtime.transports.gpu.kernel import gpu_copies
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.plans.compact import Grid
@@ -108,17 +108,18 @@ class Bounces:
             self._lent[bounce] = user, now_s
         return bounce
 
-    def has_free(self, wanted: Container[Bounce]) -> bool:
-        """Return whether one of these buffers is free."""
+    def free_among(self, wanted: Container[Bounce]) -> list[Bounce]:
+        """Return those of these buffers that are free."""
         with self._lock:
-            return any(bounce in wanted for bounce in self._free)
+            return [bounce for bounce in self._free if bounce in wanted]
 
-    def take_among(self, wanted: Container[Bounce], user: object) -> Bounce | None:
-        """Like ``take``, but return only one of these buffers, and never a spare one."""
+    def take_among(self, wanted: Container[Bounce], user: object, leaves: int) -> Bounce | None:
+        """Like ``take``, but return only one of these buffers, and leave so many of them free."""
         with self._lock:
-            bounce = next((each for each in self._free if each in wanted), None)
-            if bounce is None or not self._slots.acquire(blocking=False):
+            free = self.free_among(wanted)
+            if len(free) <= leaves or not self._slots.acquire(blocking=False):
                 return None
+            bounce = free[0]
             self._free.remove(bounce)
             self.taken_s = clock.wall_s()
             self._lent[bounce] = user, self.taken_s
@@ -176,6 +177,16 @@ class Bounce:
     def give_back(self) -> None:
         """Return the buffer to its owner."""
         self._owner.give_back(self)
+
+    def put_at_end(self, content: bytes) -> None:
+        """Write the last bytes of this staging buffer, and wait for that."""
+        values = np.frombuffer(bytearray(content), np.uint8)
+        device = self._owner.device
+        if device is None:
+            self.region.keep[-len(values) :] = values
+            return
+        with device.until_done():
+            self.region.keep[-len(values) :].copy_(uploaded(values, device.device))
 
     def start_staging(self, grid: Grid, scatters: bool) -> Callable[[], bool]:
         """Start to copy a grid from the pool into this staging buffer, or from that into the pool.

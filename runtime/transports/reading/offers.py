@@ -53,8 +53,11 @@ ITEMS_MAX: Final = 1 << 14
 BUFFERS_MAX: Final = 2
 """Most buffers that one peer holds: one is filled while the other is read."""
 
-UNPACKED_S: Final = 600.0
-"""How long a peer that could not read a buffer is offered only pages, which it may well reach."""
+UNPACKED_S: Final = 1.0
+UNPACKED_MAX_S: Final = 600.0
+"""A peer that has not read a buffer may still reach the pages. It is offered only those for a
+while, which doubles between these limits.
+"""
 
 PROGRESS_S: Final = 0.001
 """Interval at which an agent without a progress thread is driven while it has offers."""
@@ -67,10 +70,12 @@ LATE_READS_S: Final = 10.0
 class Invitation(wire.Descriptor):
     """Where a decode rank takes offers.
 
-    proves: it checks a path, and reads. Otherwise prefill sends the bytes.
+    * proves: it checks a path, and reads. Otherwise prefill sends the bytes.
+    * takes_packed: a buffer that it cannot read would fail no request.
     """
 
     proves: bool = False
+    takes_packed: bool = False
 
 
 @decodable
@@ -118,12 +123,14 @@ class _Offered:
 
     * may_pack: it goes through a buffer, if one is free.
     * packed: the grid that is offered in its place, once it has been gathered.
+    * is_sampled: decode has been sent a sample of its buffer.
     """
 
     window: Plan
     may_pack: bool = False
     buffer: Bounce | None = None
     packed: Grid | None = None
+    is_sampled: bool = False
 
     @property
     def grids(self) -> Sequence[Grid]:
@@ -162,9 +169,10 @@ class OfferPeer(SendingPeer):
         self, transport: AgentTransport, body: Invitation, hello: Hello, packer: Packer | None
     ) -> None:
         super().__init__(transport, body, hello)
-        self._packer = packer
+        self._packer = packer if body.takes_packed else None
         self._buffers_held = 0
         self._packs_from_s = 0.0
+        self._unpacked_s = UNPACKED_S
         self._announced_agent: Agent | None = None  # The last one whose descriptor was sent.
         self._offered: dict[int, Agent] = {}  # The agent of each unanswered offer, by its number.
         self._late_until_s = 0.0
@@ -296,20 +304,31 @@ class OfferPeer(SendingPeer):
         """Return the parts that repeat an offer: its bytes, or the offer again."""
         part = ticket.part
         assert isinstance(part, _Offered), "decode has these answers only for an offer"
+        if part.buffer is not None and (part.is_sampled or ticket.step == "send"):
+            self._pause_packing()
+            self._unpack(part)
         if ticket.step == "send":
-            if part.buffer is not None:
-                self._packs_from_s = clock.now_s() + UNPACKED_S
-                self._unpack(part)
             return super().frames(part.window)
         # Decode takes offers in order, so samples that were sent after the refused offer serve
         # its repetition too.
         has_sampled_since = self._last_sampled > ticket.answered
         if ticket.step == "sample" and not has_sampled_since:
-            memory = self._packer or self._transport
-            device = None if self._source is None else self._source.device
-            self._samples = samples.take(part.grids, memory.space, memory.regions, device)
+            self._samples = self._sample(part)
             self._last_sampled = self._sent + 1
         return iter([part])
+
+    def _sample(self, part: _Offered) -> Samples:
+        if self._packer is not None and part.buffer is not None:
+            part.is_sampled = True
+            return self._packer.sample(part.buffer)
+        transport = self._transport
+        device = None if self._source is None else self._source.device
+        return samples.take(part.grids, transport.space, transport.regions, device)
+
+    def _pause_packing(self) -> None:
+        if clock.now_s() >= self._packs_from_s:
+            self._packs_from_s = clock.now_s() + self._unpacked_s
+            self._unpacked_s = min(2 * self._unpacked_s, UNPACKED_MAX_S)
 
     def _record_answers(self, answers: list[wire.Answer]) -> None:
         super()._record_answers(answers)

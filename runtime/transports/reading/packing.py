@@ -5,8 +5,9 @@ source is dense, and decode reads a few long ranges and scatters them (``plans/p
 
 This is safe for the same reasons as an offer of pages:
 
-* Only decode's own reads take bytes out of a buffer, and the path to each buffer is checked with
-  samples, as to any region.
+* Only decode's own reads take bytes out of a buffer, and the path to each buffer is checked, as to
+  any region. Its sample is a random number, since the buffers of two processes that have packed the
+  same prompt are equal.
 * A buffer is offered after its gather has ended, and kept until its offer has been answered or its
   write has failed. What decode reads later goes to a request that cannot succeed.
 
@@ -15,16 +16,19 @@ Nobody waits for a buffer that another peer holds. Without a free one, the pages
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
 from typing import Final
 
 from kvpoll.runtime.system import clock
+from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
 from kvpoll.runtime.transports.gpu.bounce import Bounce, Bounces
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.plans.compact import Grid
 from kvpoll.runtime.transports.plans.parts import is_worth_staging, ranges_in_plane
 from kvpoll.runtime.transports.plans.ranges import Space
+from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.writing.writer_thread import pause_s
 
 PIECES_MIN: Final = 1024
@@ -34,11 +38,13 @@ PIECES_MIN: Final = 1024
 class Packer:
     """The staging buffers of a prefill rank, as decode knows them. Any thread may use it.
 
-    regions, space: the registered memory, followed by the buffers.
+    * regions, space: the registered memory, followed by the buffers.
+    * reserved: how many buffers are left to staged writes, which would wait for one.
     """
 
     def __init__(self, bounces: Bounces, regions: Sequence[Region]) -> None:
         self._bounces = bounces
+        self.reserved = 0
         self.buffers = bounces.allocate_all()
         self.regions = (*regions, *(each.region for each in self.buffers))
         self.space = Space.of(self.regions)
@@ -47,12 +53,13 @@ class Packer:
 
     @property
     def buffer_bytes(self) -> int:
-        return self._bounces.nbytes
+        """The most that is packed at once. The end of a buffer is for its sample."""
+        return self._bounces.nbytes - SCRATCH_BYTES
 
     @property
     def has_free(self) -> bool:
         """Whether ``take`` would return a buffer now."""
-        return self._bounces.has_free(self._offsets)
+        return len(self._bounces.free_among(self._offsets)) > self.reserved
 
     def pays_for(self, grid: Grid) -> bool:
         """Return whether a grid has many short pieces here. Decode deals with its own side."""
@@ -65,7 +72,7 @@ class Packer:
 
     def take(self, user: object) -> Bounce | None:
         """Return a buffer, which must be given back; or None if all are in use."""
-        return self._bounces.take_among(self._offsets, user)
+        return self._bounces.take_among(self._offsets, user, self.reserved)
 
     def pack(self, grid: Grid, buffer: Bounce) -> Grid:
         """Gather a grid's source, wait for that, and return the grid to offer."""
@@ -74,3 +81,9 @@ class Packer:
         while not has_ended():
             time.sleep(pause_s(began_s))
         return grid.scattered(self._offsets[buffer])
+
+    def sample(self, buffer: Bounce) -> Samples:
+        """Put a new random number into a buffer that has been taken, for decode to read back."""
+        number = os.urandom(SCRATCH_BYTES)
+        buffer.put_at_end(number)
+        return Samples([self._offsets[buffer] + self.buffer_bytes], [len(number)], number)

@@ -396,7 +396,7 @@ class TwoPathTransport(AgentTransport):
 
     def gains_by_packing(self, features: Sequence[str]) -> bool:
         """Return whether such a prefill rank should pack or send this rank's short pages."""
-        can_read_packed = PACKS in features and bool(self.links)
+        can_read_packed = PACKS in features and bool(self.links) and self.may_send
         return self.has_short_pages and (can_read_packed or self._reason_to_send() is not None)
 
     # -- decode
@@ -428,6 +428,7 @@ class TwoPathTransport(AgentTransport):
             sizes=self.space.sizes.tolist(),
             on_device=tuple(np.flatnonzero(self.space.on_device).tolist()),
             proves=reason_to_send is None,
+            takes_packed=self.may_send,
         )
         return encode(self._invitation_name, invitation)
 
@@ -519,6 +520,8 @@ class TwoPathTransport(AgentTransport):
 
     def _make_peer(self, body: Any) -> Any:
         if not isinstance(body, Invitation):
+            if self.packer is not None:
+                self.packer.reserved = 1
             return super()._make_peer(body)
         if self.pinned is None:
             raise TransportError(

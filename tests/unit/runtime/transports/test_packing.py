@@ -16,6 +16,7 @@ from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
 from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.interface import DONE, Tag
 from kvpoll.runtime.transports.nixl import transport as nixl
@@ -38,7 +39,7 @@ def library(monkeypatch):
     """Both ranks have a NIC, and a staging buffer holds one plane of a prompt."""
     monkeypatch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ("rdma",))
     monkeypatch.setattr(nixl.NixlTransport, "_reason_to_send", lambda *given: None)
-    monkeypatch.setattr(parts, "STAGING_BYTES", PLANE_BYTES)
+    monkeypatch.setattr(parts, "STAGING_BYTES", PLANE_BYTES + SCRATCH_BYTES)
     monkeypatch.setattr(bounce, "BUFFERS_MAX", 4)
     return Library(monkeypatch)
 
@@ -53,18 +54,18 @@ class Fleet(ExitStack):
         self.source[:] = np.random.default_rng(0).integers(1, 256, len(self.source))
         self.packer = self.prefill.packer
 
-    def _start(self, node, layout, is_decode):
+    def _start(self, node, layout, is_decode, **options):
         transport = self.enter_context(
-            closing(make("nixl", node, 0, int, print, reads=True, **OPTIONS))
+            closing(make("nixl", node, 0, int, print, reads=True, **OPTIONS, **options))
         )
         transport.is_written_to = is_decode
         pool = KVPool.on_host(layout)
         transport.register(pool.regions())
         return transport, bytes_of(pool.regions()[0])
 
-    def add(self, node):
+    def add(self, node, **options):
         """Return a decode whose reads wait while its event ``runs`` is cleared."""
-        decode, decode.memory = self._start(node, self.layout, is_decode=True)
+        decode, decode.memory = self._start(node, self.layout, is_decode=True, **options)
         decode.runs, agent = threading.Event(), decode.reading_agent(0)
         decode.runs.set()
         self.callback(decode.runs.set)
@@ -157,7 +158,49 @@ def a_buffer_is_offered_after_its_gather(library, patch):
         fleet.serve(fleet.add("D"))
 
 
+def a_stale_mapping_of_buffers_with_the_same_prompt_is_noticed(library, patch):
+    """The library reads a predecessor, which has packed the first prompt from other pages."""
+    with Fleet(library) as predecessor, Fleet(library) as fleet:
+        first, again = scattered(1), scattered(1) + 1
+        old, new = (
+            each.source[: LAYOUT.kv_bytes].reshape(PLANES, LAYOUT.pages, -1)
+            for each in (predecessor, fleet)
+        )
+        new[:] ^= 0xFF
+        new[:, again] = old[:, first]
+        predecessor.serve(predecessor.add("D0"), sent=first)
+        regions = list(zip(fleet.packer.regions, predecessor.packer.regions, strict=True))
+
+        def stale(address):
+            for own, theirs in regions:
+                if 0 <= address - own.address < own.nbytes:
+                    return address - own.address + theirs.address
+            return address
+
+        # Which buffer a plane takes depends on timing, so each holds what its twin does.
+        pack = packing.Packer.pack
+
+        def mirrored(packer, grid, buffer):
+            packed = pack(packer, grid, buffer)
+            if fleet.rooms == 1:
+                twin = predecessor.packer.buffers[packer.buffers.index(buffer)]
+                twin.region.keep[:PLANE_BYTES] = buffer.region.keep[:PLANE_BYTES]
+            return packed
+
+        patch.setattr(packing.Packer, "pack", mirrored)
+        patch.setattr(library, "reach", stale)
+        decode = fleet.add("D1")
+        fleet.serve(decode, sent=again)
+        fleet.serve(decode)
+
+
 GUARDS = [
+    (
+        a_stale_mapping_of_buffers_with_the_same_prompt_is_noticed,
+        packing.Packer.sample,
+        "return Samples([self._offsets[buffer] + self.buffer_bytes], [len(number)], number)",
+        "return Samples([self._offsets[buffer]], [128], buffer.region.keep[:128].tobytes())",
+    ),
     (
         a_paused_decode_keeps_its_buffers_and_delays_nobody,
         offers.OfferPeer.landed,
@@ -211,22 +254,46 @@ def test_a_failed_write_returns_its_buffers_and_never_succeeds(library, monkeypa
         fleet.serve(paused)
 
 
-def test_a_decode_that_cannot_read_the_buffers_is_offered_pages_from_then_on(library, monkeypatch):
+def forbid_buffers(monkeypatch, fleet):
+    unreadable = [each.region for each in fleet.packer.buffers]
+    make_transfer = Agent.initialize_xfer
+
+    def refuse_buffers(agent, operation, local, remote, peer):
+        for piece in remote:
+            assert not any(0 <= piece.address - each.address < each.nbytes for each in unreadable)
+        return make_transfer(agent, operation, local, remote, peer)
+
+    monkeypatch.setattr(Agent, "initialize_xfer", refuse_buffers)
+
+
+@pytest.mark.parametrize("options", [{}, {"tcp_fallback": False}])
+def test_a_decode_that_cannot_read_the_buffers_reads_the_pages(library, monkeypatch, options):
     monkeypatch.setattr("kvpoll.statemachine.decode.path_checks.RETRY_S", 0)
+    monkeypatch.setattr(offers, "UNPACKED_S", 600)
     with Fleet(library) as fleet:
-        unreadable = {each.region.address for each in fleet.packer.buffers}
-        make_transfer = Agent.initialize_xfer
-
-        def refuse_buffers(agent, operation, local, remote, peer):
-            for piece in remote:
-                assert not any(0 <= piece.address - each < PLANE_BYTES for each in unreadable)
-            return make_transfer(agent, operation, local, remote, peer)
-
-        monkeypatch.setattr(Agent, "initialize_xfer", refuse_buffers)
-        decode = fleet.add("D")
+        forbid_buffers(monkeypatch, fleet)
+        decode = fleet.add("D", **options)
         fleet.serve(decode)
         assert fleet.serve(decode) > PLANES * PROMPT and fleet.held == 0
         assert decode.capabilities().paths()["P"]["way"] == "reads"
+
+
+def test_packing_resumes_after_a_passing_failure(library, monkeypatch):
+    monkeypatch.setattr("kvpoll.statemachine.decode.path_checks.RETRY_S", 0)
+    monkeypatch.setattr(offers, "UNPACKED_S", 0.05)
+    with Fleet(library) as fleet:
+        decode = fleet.add("D")
+        with monkeypatch.context() as patch:
+            forbid_buffers(patch, fleet)
+            fleet.serve(decode)
+        until(lambda: fleet.serve(decode) < FEW, "a packed prompt")
+
+
+def test_a_prefill_that_also_writes_keeps_a_buffer_for_that(library):
+    with Fleet(library) as fleet:
+        fleet.prefill.connect(fleet.add("D").descriptor, "D", 0)
+        taken = [fleet.packer.take("paused ranks") for _ in fleet.packer.buffers]
+        assert taken.count(None) == 1 and fleet.prefill.bounces.take("a write") is not None
 
 
 def test_buffers_that_nvlink_between_machines_would_not_reach_are_not_offered(library, monkeypatch):
