@@ -105,9 +105,7 @@ class ProbeUnanswered(Evidence, frozen=True):
 class ProbeComputedByDecode(Evidence, frozen=True):
     """A request is served without a transfer after the faults have ended."""
 
-    TEXT = (
-        "request {rid}, admitted after the faults, got no KV: {decode} computed its prompt"
-    )
+    TEXT = "request {rid}, admitted after the faults, got no KV: {decode} computed its prompt"
     rid: str
     decode: str
 

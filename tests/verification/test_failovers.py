@@ -1,6 +1,7 @@
 """The invariants notice each way in which a failover, or a retry in its place, can go wrong."""
 
 import random
+from contextlib import nullcontext
 
 import pytest
 from support import waivers
@@ -11,6 +12,7 @@ from support.waivers import beyond_history_limits, pinned_waits
 
 from kvpoll import sim
 from kvpoll.sim.hooks import PrefillHooks
+from kvpoll.sim.outcomes.doubts import UncheckedWarning
 from kvpoll.spec import trace
 
 REMOVED_ROWS = {
@@ -119,7 +121,12 @@ def test_a_wait_is_waived_only_in_the_histories_that_are_known_to_have_one(monke
 def test_pages_whose_decode_leg_is_lost_are_freed_by_the_bootstrap_timeout(history, adapter):
     scenario = scenario_of(history.split(), Deployment("numbers", "prefill-first"))
     events = []
-    result = sim.run(scenario, adapter=adapter, events=events, values={"bootstrap_timeout_s": 150})
+    # Without an adapter prefill refuses the retry, so the router never sends its late decode leg.
+    is_retry_refused = adapter is None and "prefill2" in history
+    unsent = pytest.warns(UncheckedWarning, match="never fired: router_lag on R at 3.349")
+    with unsent if is_retry_refused else nullcontext():
+        values = {"bootstrap_timeout_s": 150}
+        result = sim.run(scenario, adapter=adapter, events=events, values=values)
     computed, released = [
         event
         for event in events

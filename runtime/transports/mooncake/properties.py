@@ -26,7 +26,7 @@ PROPERTIES: Final = Properties(
     library=Library(
         title="Mooncake",
         package="mooncake_transfer_engine",
-        tested=("0.3.13.post1", "0.3.14", "0.3.15"),
+        tested=("0.3.14", "0.3.15"),
         sound_from="0.3.12",
         flaw=(
             "reports a write over TCP as complete before it has arrived (kvcache-ai/Mooncake#2850)"

@@ -44,6 +44,7 @@ IN_REAL_TIME = (
     "unit/runtime/test_whose_fault.py",
     "unit/runtime/test_writes.py",
     "unit/runtime/transports/test_long_prompts.py",
+    "unit/runtime/transports/test_packing.py",
     "unit/runtime/transports/test_path_checks.py",
     "unit/runtime/transports/test_reads.py",
     "verification/test_cache_groups_simulated.py",
