@@ -21,6 +21,7 @@ from support.emulated_cuda import memory, torch_api
 
 from kvpoll.runtime.system.linux import memfd_create
 from kvpoll.runtime.transports.gpu import kernel, strided
+from kvpoll.runtime.transports.reading import packing
 
 counts: Counter[str] = Counter()
 """The "launches" and the "descriptors" so far."""
@@ -38,6 +39,8 @@ def install() -> None:
     # The emulator's allocations would take far longer than the rest of a launch.
     kernel.uploaded = strided.uploaded = lambda numbers, device: torch.from_numpy(numbers)
     kernel.KernelCopies._check = lambda self, word_bytes: None
+    # Every read gives zeros, so that must be the random number with which a buffer is checked.
+    packing.os = SimpleNamespace(urandom=bytes)
     nixl_double.Agent = _CountingAgent
     nixl_double.Library(pytest.MonkeyPatch())
 
