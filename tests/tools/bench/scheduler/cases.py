@@ -30,12 +30,14 @@ class Case(NamedTuple):
 
     * targets: the figures that become rows, each with the highest value that it should have.
     * is_watched: kvpoll only watches a second pair of the built-in connector.
+    * writes: kvpoll has the transport option ``reads: false``. Only for SGLang.
     """
 
     library: str
     load: Load
     targets: dict[Figure, float | None]
     is_watched: bool = False
+    writes: bool = False
 
 
 def watched(library: str) -> list[Case]:
@@ -64,6 +66,8 @@ CASES: Final = {
         Case("mooncake", loads.SINGLE_LONG._replace(switch_s=0), {GIL_TAKES: 1}),
         Case("mooncake", loads.SINGLE_SHORT, {HAND_OVER: NO_TARGET}),
         Case("mooncake", loads.SINGLE_LONG, {HAND_OVER: 0.6}),
+        Case("mooncake", loads.CALM, GIL, writes=True),
+        Case("mooncake", loads.BUSY, GIL, writes=True),
         *watched("nixl"),
         *watched("mooncake"),
     ],
@@ -81,4 +85,4 @@ CASES: Final = {
         *watched("nixl"),
     ],
 }
-"""Consecutive cases of one library run on the same processes."""
+"""Consecutive cases with the same library and options run on the same processes."""

@@ -34,12 +34,14 @@ def measure(engine: str, round_count: int) -> Iterator[list[Comparison]]:
     """Yield the rounds of each case. Both pairs stay up, and take turns."""
     start = import_module(f"tools.bench.scheduler.on_{engine}").start
     folder = Path(tempfile.gettempdir())  # ``part.py`` has made a private one.
-    for (library, is_watched), cases in groupby(CASES[engine], attrgetter("library", "is_watched")):
+    setup_of = attrgetter("library", "is_watched", "writes")
+    for (library, is_watched, writes), cases in groupby(CASES[engine], setup_of):
+        options = {"reads": False} if writes else {}
         recordings = folder / f"watch-{library}"
         with ExitStack() as stack:
             play_built_in = start(stack, folder, library, is_kvpoll=False)
             with mock.patch.dict(os.environ, {VARIABLE: str(recordings) if is_watched else ""}):
-                play_kvpoll = start(stack, folder, library, is_kvpoll=not is_watched)
+                play_kvpoll = start(stack, folder, library, is_kvpoll=not is_watched, **options)
             play_built_in(CONNECTING)
             play_kvpoll(CONNECTING)
             for case in cases:

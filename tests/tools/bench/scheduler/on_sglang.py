@@ -59,7 +59,9 @@ It keeps the GIL from the other threads, but leaves the few real cores to them.
 """
 
 
-def start(stack: ExitStack, folder: Path, library: str, is_kvpoll: bool) -> Callable[[Load], Sides]:
+def start(
+    stack: ExitStack, folder: Path, library: str, is_kvpoll: bool, **transport_options: object
+) -> Callable[[Load], Sides]:
     """Start both sides, and return a function that measures a load on them."""
     suite = BUILT_IN["kvpoll" if is_kvpoll else library]()
     port = free_port()
@@ -68,7 +70,7 @@ def start(stack: ExitStack, folder: Path, library: str, is_kvpoll: bool) -> Call
     def start_side(side: str) -> Worker:
         worker = Worker(side, limit_s=180, step_s=1, fork=os.fork)
         stack.callback(worker.kill)
-        worker.start(Scheduler, suite, library, side, port, folder)
+        worker.start(Scheduler, suite, library, transport_options, side, port, folder)
         worker.receive()
         return worker
 
@@ -123,6 +125,7 @@ class Scheduler(sglang_rank.Rank):
         report: Report,
         suite: sglang_rank.Suite,
         library: str,
+        transport_options: dict[str, object],
         side: str,
         port: int,
         folder: Path,
@@ -136,7 +139,11 @@ class Scheduler(sglang_rank.Rank):
         # ``classes`` sets UCX's variables too. So it is called first, and only once.
         classes = suite.classes()
         suite.classes = lambda: classes
-        options = {"transport": library, "numbers": SHORT_TOMBSTONES}
+        options = {
+            "transport": library,
+            "options": transport_options,
+            "numbers": SHORT_TOMBSTONES,
+        }
         os.environ.update(
             KVPOLL_OPTIONS=json.dumps(options), UCX_TLS="self,tcp", UCX_NET_DEVICES="lo"
         )

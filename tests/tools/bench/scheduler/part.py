@@ -44,7 +44,8 @@ def _engine_rows(engine: Engine, rounds: Rounds) -> Iterator[Row]:
     for case, printed in zip(CASES[engine.name], _measure(engine, rounds.count), strict=True):
         comparisons = [Comparison.from_json(fields) for fields in printed]
         subject = f"the watcher on {engine.title}" if case.is_watched else engine.title
-        title = f"{subject}, {LIBRARY_TITLES[case.library]}, {case.load}"
+        library = LIBRARY_TITLES[case.library] + " with reads: false" * case.writes
+        title = f"{subject}, {library}, {case.load}"
         for figure, most in case.targets.items():
             yield figure_row(title, figure, most, comparisons)
 
