@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.sim.api import Options, explore, hunt, run, shrink
+    from kvpoll.sim.api import Options, compare, explore, hunt, run, shrink
     from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+    from kvpoll.sim.outcomes.comparison import Comparison
     from kvpoll.sim.outcomes.findings import (
         Counterexample,
         ExploreResult,
@@ -38,13 +39,14 @@ if TYPE_CHECKING:
     from kvpoll.sim.simulator.run import Outcome, Run
 
 __all__ = [
-    "Counterexample", "ExploreResult", "HuntResult", "Options", "Outcome", "Run", "RunResult",
-    "Scenario", "ShrinkResult", "Violation", "explore", "find", "hunt", "load_scenario",
-    "names_available", "run", "shrink",
+    "Comparison", "Counterexample", "ExploreResult", "HuntResult", "Options", "Outcome", "Run",
+    "RunResult", "Scenario", "ShrinkResult", "Violation", "compare", "explore", "find", "hunt",
+    "load_scenario", "names_available", "run", "shrink",
 ]  # fmt: skip
 
 _HOMES = {
-    **dict.fromkeys(("Options", "explore", "hunt", "run", "shrink"), "api"),
+    **dict.fromkeys(("Options", "compare", "explore", "hunt", "run", "shrink"), "api"),
+    "Comparison": "outcomes.comparison",
     "HuntResult": "outcomes.hunt_result",
     **dict.fromkeys(
         ("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"),

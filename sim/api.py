@@ -1,5 +1,5 @@
-"""``run``, ``hunt``, ``explore`` and ``shrink``: the public functions of ``kvpoll.sim``, on which
-the command line is built.
+"""``run``, ``compare``, ``hunt``, ``explore`` and ``shrink``: the public functions of
+``kvpoll.sim``, on which the command line is built.
 """
 
 from __future__ import annotations
@@ -14,11 +14,10 @@ from pathlib import Path
 from typing import IO, Any, TypedDict, Unpack
 
 from kvpoll.sim.campaigns.campaign import require_seed_count
-from kvpoll.sim.campaigns.hunt import BACKENDS, SHRINKING_S, default_seeds, until_first
-from kvpoll.sim.campaigns.plan import MAIN, SWARM, Plan, Prepared, prepare, shown
-from kvpoll.sim.campaigns.seed_store import CRASHED
-from kvpoll.sim.campaigns.shrink import Judge, Tell, size_of
-from kvpoll.sim.campaigns.shrink import shrink as minimize
+from kvpoll.sim.campaigns.hunt import BACKENDS, default_seeds, played_anywhere, until_first
+from kvpoll.sim.campaigns.plan import MAIN, SWARM, Plan, Prepared, prepare, require_invariant, shown
+from kvpoll.sim.campaigns.seed_store import CRASHED, Record
+from kvpoll.sim.campaigns.shrink import Tell
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Limits
 from kvpoll.sim.explorer.explore import explore as search
@@ -28,6 +27,7 @@ from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.hooks.doubts import doubts as idle_hooks
 from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.sim.outcomes.comparison import Comparison
 from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, worth_a_warning
 from kvpoll.sim.outcomes.findings import (
     SAVED,
@@ -38,7 +38,7 @@ from kvpoll.sim.outcomes.findings import (
     Violation,
     save_scenario,
 )
-from kvpoll.sim.outcomes.hunt_result import Found, HuntResult
+from kvpoll.sim.outcomes.hunt_result import Found, HuntResult, shrink_first
 from kvpoll.sim.outcomes.run_checks import conclude_run
 from kvpoll.sim.outcomes.samples import is_example
 from kvpoll.sim.outcomes.search_checks import conclude_search
@@ -55,7 +55,7 @@ SMALL = "one-room-small"
 
 
 class Options(TypedDict, total=False):
-    """The keyword arguments that ``run``, ``hunt``, ``explore`` and ``shrink`` share."""
+    """The keyword arguments that all functions of ``kvpoll.sim`` share."""
 
     profile: str
     """The protocol variant (``--profile``). Default: the scenario's, or ``reference``."""
@@ -122,9 +122,58 @@ def run(
     return result
 
 
+def compare(
+    scenario: ScenarioLike = MAIN,
+    *,
+    against: str,
+    seed: int = 0,
+    seeds: int = 1,
+    jobs: int | None = None,
+    backend: str = "local",
+    **options: Unpack[Options],
+) -> Comparison:
+    """Run the same seeds with a change and without it, as `kvpoll run --against` does.
+
+    * scenario, options: as for ``run``. ``defects``, ``values`` and ``hooks`` are the change. It is
+      made to the baseline, unless you give a ``profile``.
+    * against: the profile of the baseline.
+    * seed, seeds, jobs, backend: as for ``hunt``.
+
+    The result is false if a violation is new, and also if the change never took effect.
+
+    Raises BadInput for input that cannot be run or has no change, TypeError for an unknown option,
+    and RuntimeError if a seed crashes the simulator.
+    """
+    _check_campaign(seeds, jobs, backend)
+    prepared = _prepared(scenario, options, against=against)
+    wanted = range(seed, seed + seeds)
+    prepared.require_requests(wanted)
+    records = list(map(_uncrashed, played_anywhere(prepared, wanted, jobs, backend)))
+    result = Comparison(prepared, wanted, sorted(records, key=lambda record: record["seed"]))
+    _warn_of_doubts(result)
+    return result
+
+
+def _check_campaign(seeds: int | None, jobs: int | None, backend: str) -> None:
+    if backend not in BACKENDS:
+        raise BadInput(f"unknown backend {backend!r}{nearest(backend, BACKENDS)}")
+    for name, count in {"seeds": seeds, "jobs": jobs}.items():
+        if count is not None and count < 1:
+            raise BadInput(f"{name} must be 1 or more, got {count!r}")
+    require_seed_count(seeds or 0, "seeds")
+
+
+def _uncrashed(record: Record) -> Record:
+    if record["verdict"] == CRASHED:
+        raise RuntimeError(f"`{record['repeat']}` has crashed the simulator: {record['text']}")
+    return record
+
+
 def hunt(
     scenario: ScenarioLike = MAIN,
     *,
+    against: str | None = None,
+    only: Sequence[str] = (),
     seed: int = 0,
     seeds: int | None = None,
     jobs: int | None = None,
@@ -138,6 +187,8 @@ def hunt(
     The first violation is shrunk, written as a scenario file, and traced to its cause.
 
     * scenario, options: as for ``run``, except that the seeds draw all faults.
+    * against: a baseline, as for ``compare``. What it shows in any of the seeds is passed.
+    * only: the ids of the invariants to hunt for; the default is all.
     * seed, seeds: the first seed, and how many to try at most. The default is 256, or as many as
       it takes to reach the scenario's whole load.
     * jobs: the number of worker processes. By default there are none, or all of Ray's.
@@ -150,13 +201,9 @@ def hunt(
     """
     if "faults" in options:
         raise TypeError("hunt() takes no 'faults': its seeds draw them")
-    if backend not in BACKENDS:
-        raise BadInput(f"unknown backend {backend!r}{nearest(backend, BACKENDS)}")
-    for name, count in {"seeds": seeds, "jobs": jobs}.items():
-        if count is not None and count < 1:
-            raise BadInput(f"{name} must be 1 or more, got {count!r}")
-    require_seed_count(seeds or 0, "seeds")
-    prepared = _prepared(scenario, {**options, "faults": SWARM}, hunts=True)
+    _check_campaign(seeds, jobs, backend)
+    hunted = [only] if isinstance(only, str) else only
+    prepared = _prepared(scenario, {**options, "faults": SWARM}, True, against, hunted)
     prepared.require_requests([0])
     wanted = range(seed, seed + (seeds or default_seeds(prepared)))
     records = []
@@ -164,22 +211,18 @@ def hunt(
         records.append(record)
         if progress is not None:
             progress(len(records), len(wanted))
-    last = records[-1]
-    if last["verdict"] == CRASHED:
-        raise RuntimeError(f"`{last['repeat']}` has crashed the simulator: {last['text']}")
+    last = _uncrashed(records[-1])
     found = None
     if last["violations"]:
         save_scenario(prepared)  # The written file names the command that it comes from.
-        invariant = last["violations"][0]["invariant"]
-        shrunk = shrink(prepared, seed=last["seed"], invariant=invariant, budget_s=SHRINKING_S)
-        found = Found.saved(last["seed"], shrunk, folder)
+        found = Found.saved(last["seed"], shrink_first(prepared, last), folder)
     result = HuntResult(prepared, wanted, records, found)
     _warn_of_doubts(result)
     return result
 
 
 def _warn_of_doubts(
-    result: RunResult | HuntResult | ExploreResult, of_hooks: Sequence[str] = ()
+    result: RunResult | Comparison | HuntResult | ExploreResult, of_hooks: Sequence[str] = ()
 ) -> None:
     """Warn the caller of a public function if the result tests less than it seems to."""
     if not is_example():
@@ -187,7 +230,7 @@ def _warn_of_doubts(
             warnings.warn(text, HookWarning if text in of_hooks else UncheckedWarning, stacklevel=3)
     for text in result.prepared.protocol.limit_warnings(result.prepared.profile):
         warnings.warn(text, stacklevel=3)
-    if not result.violations:
+    if not result.conclusion.is_broken:
         for text in result.prepared.decision_warnings():
             warnings.warn(text, PartialDefectWarning, stacklevel=3)
 
@@ -230,7 +273,7 @@ def explore(
 
     known = prepared.protocol.invariants
     for name in only:
-        _require_invariant(name, known)
+        require_invariant(name, known)
     limits = Limits(
         states, int(memory_gib * 2**30), liveness, depth or math.inf, first, tuple(only) or None
     )
@@ -279,31 +322,26 @@ def shrink(
     """
     if isinstance(failure, RunResult):
         seed, failure = int(failure.outcome.seed), failure.prepared
-    prepared, tell = _prepared(failure, options), progress or (lambda what, tried, best: None)
+    prepared = _prepared(failure, options)
     if invariant is not None:
-        _require_invariant(invariant, prepared.protocol.invariants)
-    original = prepared.run(seed)
-    judge = Judge(original, invariant)
-    before = size_of(judge.document, judge)
-    shrunk = minimize(judge, tell, budget_s)
-    return ShrinkResult(
-        prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge)
-    )
+        require_invariant(invariant, prepared.protocol.invariants)
+    return ShrinkResult.of(prepared, seed, invariant, budget_s, progress)
 
 
-def _require_invariant(name: str, known: Mapping[str, Invariant]) -> None:
-    if name not in known:
-        raise BadInput(f"--invariant: unknown invariant {name!r}{nearest(name.upper(), known)}")
-
-
-def _prepared(scenario: ScenarioLike, options: Options, hunts: bool = False) -> Prepared:
+def _prepared(
+    scenario: ScenarioLike,
+    options: Options,
+    hunts: bool = False,
+    against: str | None = None,
+    hunted: Sequence[str] = (),
+) -> Prepared:
     for name in sorted(options.keys() - Options.__annotations__.keys()):
         raise TypeError(
             f"unexpected keyword argument {name!r}{nearest(name, Options.__annotations__)}"
         )
     if isinstance(scenario, Prepared):
-        if options:
-            raise TypeError(f"{', '.join(options)} cannot be changed here; pass them to run()")
+        if changed := [*options, *["against"] * bool(against)]:
+            raise TypeError(f"{', '.join(changed)} cannot be changed here; pass them to run()")
         return scenario
     invariants, defects = options.get("invariants", ()), options.get("defects", ())
     if isinstance(invariants, Invariant) or not all(
@@ -329,6 +367,8 @@ def _prepared(scenario: ScenarioLike, options: Options, hunts: bool = False) -> 
         hooks=files,
         trace_fields=(fields if isinstance(fields, str) else ",".join(fields)) or None,
         hunts=hunts,
+        against=against,
+        hunted=hunted,
     )
     return prepare(plan, invariants, text, classes)
 

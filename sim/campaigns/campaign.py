@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import multiprocessing
 import signal
 import threading
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from queue import SimpleQueue
 from typing import Final
 
+from kvpoll.sim.campaigns.behaviour import Behaviour
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.seed_store import CRASHED, Record
 from kvpoll.sim.hooks.loading import HookError
@@ -83,16 +85,27 @@ def record_of(prepared: Prepared, seed: int) -> Record:
     # `kvpoll run` reports progress, and its pauses for that count as events. This run pauses too,
     # so that both give the same record.
     run = prepared.run(seed, progress=lambda done_s, total_s: None)
-    if prepared.plan.hunts:
-        run.listen = end_at_first_violation
-    return as_object(run(), prepared.expectation)
+    if not prepared.is_compared:
+        if prepared.plan.hunts:
+            run.listen = functools.partial(end_at_first_violation, only=prepared.plan.hunted)
+        return as_object(run(), prepared.expectation)
+    behaviour = Behaviour()
+    run.listen = behaviour.listen
+    record = as_object(run(), prepared.expectation)
+    record["behaviour"] = behaviour.as_json(record["simulated_s"])
+    # A hunt runs its baseline only when it has a violation to look for.
+    if prepared.baseline and not prepared.plan.hunts and not record["interrupted"]:
+        record["baseline"] = record_of(prepared.baseline, seed)
+        record["interrupted"] = record["baseline"]["interrupted"]
+    return record
 
 
-def end_at_first_violation(stream: Stream) -> None:
-    """As ``Run.listen``, end the run as soon as any invariant breaks."""
+def end_at_first_violation(stream: Stream, only: Collection[str] = ()) -> None:
+    """As ``Run.listen``, end the run as soon as any invariant breaks, or one of ``only``."""
 
     def end(violation: Violated) -> None:
-        raise Enough
+        if not only or violation.invariant in only:
+            raise Enough
 
     stream.subscribe(Violated, end)
 

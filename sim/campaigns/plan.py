@@ -76,6 +76,8 @@ class Plan:
     * checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
     * adapter: the engine adapter whose settings replace the scenario's.
     * hunts: with ``SWARM``, each seed is a trial of a hunt, and draws its traffic too.
+    * against: the profile of the baseline, which lacks the defects, changes and hooks.
+    * hunted: the ids of the only invariants that end a hunt.
     """
 
     scenario: str = MAIN
@@ -91,6 +93,8 @@ class Plan:
     hooks: Sequence[str] = ()
     trace_fields: str | None = None
     hunts: bool = False
+    against: str | None = None
+    hunted: Sequence[str] = ()
 
     @property
     def fault_mode(self) -> str:
@@ -120,10 +124,16 @@ class Plan:
             words += ["--adapter", self.adapter]
         return words
 
+    @property
+    def filters(self) -> list[str]:
+        """The options that select which violations count."""
+        words = [] if self.against is None else ["--against", self.against]
+        return words + [word for name in self.hunted for word in ("--invariant", name)]
+
     def line(self, seed: int, *more: str) -> str:
         """Return the command that repeats this run exactly, with ``more`` words at its end.
 
-        It omits defaults, but never the profile or the seed.
+        It omits defaults, but never the profile or the seed. Only a hunt's has the ``filters``.
         """
         words = ["kvpoll", "run", *self.words]
         workload_options = {
@@ -137,7 +147,7 @@ class Plan:
         if self.minutes is not None:
             words += ["--minutes", f"{self.minutes:g}"]
         if self.fault_mode == SWARM:
-            words += ["--swarm", "--first"] if self.hunts else ["--swarm"]
+            words += ["--swarm", "--first", *self.filters] if self.hunts else ["--swarm"]
         elif self.fault_mode != self._default_fault_mode:
             words += ["--faults", self.fault_mode]
         return shlex.join([*words, "--seed", str(seed), *more])
@@ -150,6 +160,8 @@ class Prepared:
     * expectation: the scenario's expectation for this run, if it has one.
     * arrivals: the requests that replace the scenario's, if the plan names a workload file.
     * played: what a workload file has given, whether the plan or the scenario names it.
+    * baseline: the same runs under the profile ``plan.against``.
+    * is_compared: it has a baseline, or is one.
     """
 
     plan: Plan
@@ -159,6 +171,8 @@ class Prepared:
     expectation: Expectation | None
     arrivals: list[Arrival] | None
     played: Played | None = None
+    baseline: Prepared | None = None
+    is_compared: bool = False
 
     def run(self, seed: int, **more: Any) -> Run:
         """Return the run of one seed, with ``more`` fields of ``Run``, such as ``trace``."""
@@ -264,6 +278,10 @@ class Prepared:
             "faults": "hunt" if self.plan.hunts else self.plan.fault_mode,
             "workload": self.played and _digest(repr(self.played.arrivals).encode()),
         }
+        if self.baseline:
+            identity["against"] = f"{self.baseline.profile.name} {self.baseline.profile.digest}"
+        if self.plan.hunted:
+            identity["hunted"] = sorted(self.plan.hunted)
         users_code = {
             "checks": sorted(name for name, own in self.protocol.invariants.items() if own.origin),
             "hooks": list(self.protocol.hooks),
@@ -381,8 +399,13 @@ def prepare(
     if plan.minutes is not None:
         scenario = replace(scenario, timing=replace(scenario.timing, hostile_s=plan.minutes * 60))
     # This comes before the adapter, which drops the expectations and their labels.
-    label = scenario.profile_named(plan.profile or scenario.profile)
-    plan = replace(plan, profile=label)
+    against = plan.against and scenario.profile_named(plan.against)
+    changes_baseline = against and (plan.defects or plan.changes or plan.hooks)
+    default = against if against and changes_baseline else scenario.profile
+    label = scenario.profile_named(plan.profile or default)
+    plan = replace(plan, profile=label, against=against)
+    for name in plan.hunted:
+        require_invariant(name, protocol.invariants)
     if plan.adapter is not None:
         scenario = scenario.as_adapter(plan.adapter)
 
@@ -392,7 +415,7 @@ def prepare(
     )
     played = _read_workload_file(plan, scenario)
     replaces_workload = plan.trace is not None
-    return Prepared(
+    prepared = Prepared(
         plan=plan,
         protocol=protocol,
         scenario=scenario,
@@ -401,6 +424,40 @@ def prepare(
         arrivals=played.arrivals if played and replaces_workload else None,
         played=played,
     )
+    return prepared if against is None else _with_baseline(prepared, against, path.parent)
+
+
+def _with_baseline(prepared: Prepared, label: str, folder: Path) -> Prepared:
+    """Raises BadInput if the baseline is the same protocol."""
+    plan = prepared.plan
+    protocol = with_defect_files(prepared.protocol, [label], folder)
+    profile = protocol.sound(protocol.profile(label, prepared.scenario.topology.adapter))
+    if profile.digest == prepared.profile.digest:
+        raise BadInput(
+            f"--against: {prepared.profile.name} does not differ from {profile.name}; "
+            "give the change with --profile, --defect, --set or --hooks"
+        )
+    # A defect in a file is known only if the command names that file.
+    files = [
+        file for file in plan.defects if is_toml(file) and Path(file).stem in changes_of(label)
+    ]
+    hooks = plan.hooks if profile.hooks else ()
+    own = replace(plan, profile=label, changes=(), defects=files, hooks=hooks)
+    baseline = replace(
+        prepared,
+        plan=replace(own, against=None, hunted=()),
+        protocol=protocol,
+        profile=profile,
+        expectation=None,
+        is_compared=True,
+    )
+    return replace(prepared, baseline=baseline, is_compared=True)
+
+
+def require_invariant(name: str, known: Collection[str]) -> None:
+    """Raise BadInput unless this is the id of a known invariant."""
+    if name not in known:
+        raise BadInput(f"--invariant: unknown invariant {name!r}{nearest(name.upper(), known)}")
 
 
 def prepare_with_listed_hooks(plan: Plan) -> Prepared:
@@ -417,6 +474,10 @@ def _check_options(plan: Plan) -> None:
     _require_choice("faults", plan.faults, (*FAULT_MODES, SWARM))
     if plan.hunts and plan.faults != SWARM:
         raise BadInput("--first requires --swarm")
+    if plan.hunted and not plan.hunts:
+        raise BadInput("--invariant limits a hunt; add --swarm --first")
+    if plan.against == "":
+        raise BadInput("--against is empty; name a profile from `kvpoll list profiles`")
     _require_choice("time_unit", plan.time_unit, TIME_UNITS)
     if plan.minutes is not None and not 0 < plan.minutes < math.inf:
         raise BadInput(f"minutes must be a number above 0, got {plan.minutes!r}")

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.campaigns import shrink_edits as edits
+from kvpoll.sim.campaigns.behaviour import ViolationKey
 from kvpoll.sim.campaigns.shrink_edits import KeyPath, paths_matching, value_at, with_values
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.scenario_text import Document, read, write
@@ -22,6 +23,7 @@ from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.sim.simulator.run import Progress, Run
 from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.invariants.monitor import GONE
+from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Delivered, Pair, Stepped, Stream, Violated
 
@@ -45,6 +47,13 @@ class _Failure(NamedTuple):
     unfired: set[str]
 
 
+class New(NamedTuple):
+    """A kind of violation, and a profile that does not show it."""
+
+    key: ViolationKey
+    baseline: Profile
+
+
 class Judge:
     """Checks whether a candidate still violates the invariant that the original run does.
 
@@ -53,17 +62,19 @@ class Judge:
 
     * wanted: the invariant to preserve. None selects the first one violated, which must then stay
       the first.
+    * new: the violation must be of this kind, and the baseline must not show it in the candidate.
     * document: the original run, as the data of a scenario file.
     * violation: the one in the latest failing run.
     * unfired: the ids of the faults that had no effect before that violation.
     """
 
-    def __init__(self, run: Run, wanted: str | None = None) -> None:
+    def __init__(self, run: Run, wanted: str | None = None, new: New | None = None) -> None:
         self.protocol = run.protocol
+        self.new = new
         self.profile = run.profile
         self.document = document_of(run)
         self._watched = run.protocol.invariants if wanted is None else (wanted,)
-        failure = self._run(self.document, progress=run.progress)
+        failure = self._run(self.document, self.profile, progress=run.progress)
         if failure is None:
             what = f"{wanted} holds" if wanted else "every invariant holds"
             raise BadInput(
@@ -75,21 +86,28 @@ class Judge:
 
     def __call__(self, document: Document, collect: list[Any] | None = None) -> bool:
         """Run a candidate, and return whether it fails too. ``collect`` receives its events."""
-        failure = self._run(document, collect)
+        failure = self._run(document, self.profile, collect)
         if failure is None or failure.violation.invariant != self.violation.invariant:
+            return False
+        if self.new and self._run(document, self.new.baseline):
             return False
         self.violation = failure.violation
         self.unfired = failure.unfired
         return True
 
     def _run(
-        self, document: Document, collect: list[Any] | None = None, progress: Progress | None = None
+        self,
+        document: Document,
+        profile: Profile,
+        collect: list[Any] | None = None,
+        progress: Progress | None = None,
     ) -> _Failure | None:
         """Run a scenario up to its first violation of a watched invariant."""
         violations: list[Violated] = []
 
         def on_violation(violated: Violated) -> None:
-            if not violations and violated.invariant in self._watched:
+            is_of_kind = self.new is None or ViolationKey.of(violated) == self.new.key
+            if not violations and violated.invariant in self._watched and is_of_kind:
                 violations.append(violated)
                 raise Enough
 
@@ -98,7 +116,7 @@ class Judge:
 
         scenario = read(document, self.protocol)
         run = Run(
-            self.protocol, scenario, self.profile, listen=listen, collect=collect, progress=progress
+            self.protocol, scenario, profile, listen=listen, collect=collect, progress=progress
         )
         outcome = run()
         if outcome.interrupted:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.sim.campaigns.plan import Plan, Prepared, shown
-from kvpoll.sim.campaigns.shrink import DONE, Judge, Shrunk, Size
+from kvpoll.sim.campaigns.shrink import DONE, Judge, New, Shrunk, Size, Tell, shrink, size_of
 from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
@@ -305,6 +305,23 @@ class ShrinkResult:
     shrunk: Shrunk = field(repr=False)
     before: Size
     after: Size
+
+    @classmethod
+    def of(
+        cls,
+        prepared: Prepared,
+        seed: int,
+        wanted: str | None,
+        budget_s: float,
+        progress: Tell | None,
+        new: New | None = None,
+    ) -> ShrinkResult:
+        """Minimize the run of a seed. ``wanted`` and ``new`` are as for ``Judge``."""
+        original = prepared.run(seed)
+        judge = Judge(original, wanted, new)
+        before = size_of(judge.document, judge)
+        shrunk = shrink(judge, progress or (lambda what, tried, best: None), budget_s)
+        return cls(prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge))
 
     @property
     def scenario(self) -> Document:

@@ -10,12 +10,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from kvpoll.sim.campaigns.behaviour import ViolationKey
 from kvpoll.sim.campaigns.causes import Cause, find_causes
+from kvpoll.sim.campaigns.hunt import SHRINKING_S
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.campaigns.seed_store import CRASHED, Record
+from kvpoll.sim.campaigns.shrink import New, Tell
 from kvpoll.sim.outcomes.findings import ShrinkResult, Violation, save_scenario
+from kvpoll.sim.outcomes.offered import not_offered
 from kvpoll.sim.outcomes.run_checks import conclude_seeds
 from kvpoll.spec.conclusion import Conclusion
+from kvpoll.spec.invariants.coverage import total_of, unchecked
 
 
 @dataclass(frozen=True)
@@ -38,6 +43,13 @@ class Covered:
     unfired: tuple[str, ...]
 
 
+def shrink_first(prepared: Prepared, record: Record, progress: Tell | None = None) -> ShrinkResult:
+    """Minimize the run that has ended a hunt."""
+    key = ViolationKey.of_json(record["violations"][0])
+    new = prepared.baseline and New(key, prepared.baseline.profile)
+    return ShrinkResult.of(prepared, record["seed"], key.invariant, SHRINKING_S, progress, new)
+
+
 @dataclass(frozen=True)
 class Found:
     """The violation that has ended a hunt.
@@ -46,7 +58,8 @@ class Found:
     * shrunk: that run, minimized.
     * path: the scenario file that repeats it.
     * reference_holds: every invariant holds in that file under the reference protocol.
-    * causes: the fewest defects of the profile with which it still breaks. Empty if it has none.
+    * causes: the fewest defects of the profile with which it still breaks. Empty if it has none,
+      or if the baseline breaks the same invariant there in another way.
     """
 
     seed: int
@@ -67,7 +80,11 @@ class Found:
             raise KeyboardInterrupt
         if invariant not in outcome.violations:
             raise RuntimeError(f"{path} was written, but {invariant} does not break in it")
-        return cls(seed, shrunk, path, reference_holds, find_causes(written, outcome, [invariant]))
+        new = shrunk.judge.new
+        baseline = new and dataclasses.replace(written, profile=new.baseline).run(0)()
+        is_shared = baseline is not None and invariant in baseline.violations
+        causes = [] if is_shared else find_causes(written, outcome, [invariant])
+        return cls(seed, shrunk, path, reference_holds, causes)
 
     @property
     def repeat(self) -> str:
@@ -98,7 +115,19 @@ class HuntResult:
         if len(self._finished) < len(self.seeds):
             undecided = ["not every seed has ended; run them again"]
             return dataclasses.replace(conclusion, undecided=undecided)
-        return conclusion
+        idle = [
+            f"{name} has checked nothing in this hunt; use a scenario that exercises it"
+            for name in unchecked(total_of(self._finished))
+            if name in self.prepared.plan.hunted
+            and not self.prepared.protocol.invariants[name].origin
+        ]
+        return dataclasses.replace(conclusion, idle=[*conclusion.idle, *idle])
+
+    @property
+    def passed(self) -> list[str]:
+        """The invariants whose violations it has passed, as the baseline's or as not named."""
+        found = (each for record in self._finished for each in record.get("passed", ()))
+        return list(dict.fromkeys(violation["invariant"] for violation in found))
 
     @property
     def _finished(self) -> list[Record]:
@@ -153,6 +182,8 @@ class HuntResult:
                 **found.shrunk.as_json(found.path, found.reference_holds),
                 "causes": [cause.as_json() for cause in found.causes],
             },
+            "passed": self.passed,
+            "not_offered": list(not_offered(self.prepared.protocol, self.prepared.profile)),
             "runs": list(self.records),
             "repeat": self.repeat,
         }

@@ -10,15 +10,15 @@ from pathlib import Path
 from kvpoll.commands.options import folder_to_write
 from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, INTERRUPTED, Screen, plural
-from kvpoll.commands.shrinking import show_shrunk, shrink_with_status
+from kvpoll.commands.shrinking import show_shrunk, shrinking_status
 from kvpoll.commands.status import exit_status
 from kvpoll.commands.verdict import show_causes, show_checked, show_view_command
-from kvpoll.sim.campaigns.hunt import SHRINKING_S, default_seeds, until_first
+from kvpoll.sim.campaigns.hunt import default_seeds, until_first
 from kvpoll.sim.campaigns.plan import Plan, Prepared, prepare
 from kvpoll.sim.campaigns.seed_file import open_store
 from kvpoll.sim.campaigns.seed_store import CRASHED, Record
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
-from kvpoll.sim.outcomes.hunt_result import Covered, Found, HuntResult
+from kvpoll.sim.outcomes.hunt_result import Covered, Found, HuntResult, shrink_first
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants.coverage import total_of
 from kvpoll.spec.protocol import REFERENCE
@@ -89,10 +89,12 @@ def _explain(
     invariant = record["violations"][0]["invariant"]
     if not arguments.json:
         what = symptom(invariant, prepared.protocol.invariants)
-        screen.wrap(f"breaks in run {len(records):,}: {what}", 0, 2, "red")
+        is_new = ", with a new violation" if prepared.baseline else ""
+        screen.wrap(f"breaks in run {len(records):,}{is_new}: {what}", 0, 2, "red")
         screen.say(f"  {record['repeat']}")
         screen.say()
-    shrunk = shrink_with_status(prepared, record["seed"], invariant, SHRINKING_S, screen)
+    with shrinking_status(screen) as progress:
+        shrunk = shrink_first(prepared, record, progress)
     with screen.status("looking for the cause"):
         return Found.saved(record["seed"], shrunk, folder)
 
@@ -104,7 +106,10 @@ def _show_heading(prepared: Prepared, seeds: range, screen: Screen) -> None:
     scenario = prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
     ranks = plural(len(scenario.topology.ranks), "rank")
-    screen.prose(f"{prepared.profile_description}, {ranks}, up to {plural(len(seeds), 'seed')}")
+    against = f" against {prepared.plan.against}" if prepared.baseline else ""
+    screen.prose(
+        f"{prepared.profile_description}{against}, {ranks}, up to {plural(len(seeds), 'seed')}"
+    )
     if prepared.played is not None:
         screen.prose(str(prepared.played))
     screen.say()
@@ -119,6 +124,10 @@ def _show_found(found: Found, screen: Screen, *, verbose: bool) -> None:
     screen.say()
     if found.causes:
         show_causes(found.causes, screen)
+    elif shrunk.judge.new:
+        screen.prose(
+            f"Cause: the change, since {shrunk.judge.new.baseline.name} does not show this"
+        )
     elif found.reference_holds:
         screen.prose(f"Cause: the settings of {shrunk.judge.profile.name}, since {REFERENCE} holds")
     else:
@@ -137,10 +146,16 @@ def _show_covered(result: HuntResult, screen: Screen, *, verbose: bool) -> None:
         screen.say(f"seed {last['seed']} {CRASHED}: {last['text']}", "bold red")
         screen.command(last["repeat"])
         return
+    plan = result.prepared.plan
+    named = f" of {', '.join(plan.hunted)}" if plan.hunted else ""
+    nothing = f"no {'new ' * bool(plan.against)}violation{named}" if plan.filters else ""
     if result.holds:
-        screen.say(f"holds: no invariant broke in {runs}", "green")
+        screen.say(f"holds: {nothing or 'no invariant broke'} in {runs}", "green")
     else:
-        screen.say(f"no verdict: nothing broke in {runs}, but not all was checked", "bold")
+        said = f"{nothing or 'nothing broke'} in {runs}"
+        screen.say(f"no verdict: {said}, but not all was checked", "bold")
+    if result.passed:
+        screen.wrap(f"passed: violations of {', '.join(result.passed)}", 0, 2)
     screen.wrap(f"traffic: {_traffic(covered)}", 0, 2)
     faults = f"faults: {plural(len(covered.fired), 'kind')} took effect"
     if covered.unfired:

@@ -6,6 +6,7 @@ import argparse
 from dataclasses import fields
 
 from kvpoll.sim.campaigns.plan import Plan, Prepared
+from kvpoll.sim.outcomes.offered import not_offered
 
 
 def plan_of(arguments: argparse.Namespace) -> Plan:
@@ -16,9 +17,10 @@ def plan_of(arguments: argparse.Namespace) -> Plan:
 
 def doubts(prepared: Prepared) -> list[str]:
     """Return the warnings to print before a run: half of a known bug, timeouts that do not fit
-    each other, or a doubtful time unit.
+    each other, a setting that the engine lacks, or a doubtful time unit.
     """
     warnings = prepared.decision_warnings() + prepared.protocol.limit_warnings(prepared.profile)
+    warnings += not_offered(prepared.protocol, prepared.profile).values()
     workload = prepared.played
     if workload is not None and workload.is_unit_doubtful:
         warnings.append(f"{workload.path}: {workload.unit_note}")

@@ -75,6 +75,22 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--record", metavar="FILE", help="write the trace as JSON lines (one seed only)"
     )
+    parser.add_argument(
+        "--against",
+        metavar="PROFILE",
+        help=(
+            "run the same seeds under this baseline too, and report only what differs; "
+            "--defect, --set and --hooks change it, and only a new violation fails"
+        ),
+    )
+    parser.add_argument(
+        "--invariant",
+        metavar="ID",
+        action="append",
+        default=[],
+        dest="hunted",
+        help="with --swarm --first: hunt only for this invariant (repeatable)",
+    )
     _add_seeds_options(parser)
     add_real(parser)
     add_engine(parser)
@@ -181,16 +197,17 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run one seed (simulated, on real processes or on an engine), or many seeds."""
     plan = plan_of(arguments)
     check_dependent_options(arguments)
-    if plan.hunts or arguments.seeds is not None:
+    if plan.hunts or plan.against is not None or arguments.seeds is not None:
         if arguments.record is not None or arguments.real or arguments.engine:
-            option = "--first" if plan.hunts else "--seeds"
+            option = "--first" if plan.hunts else "--against" if plan.against else "--seeds"
             raise BadInput(f"{option} cannot be combined with --record, --real or --engine")
         require_seed_count(arguments.seeds or 0, "--seeds")
-        if not plan.hunts:
+        if not plan.hunts and plan.against is None:
             return seeds.act(plan, arguments, screen)
-        from kvpoll.commands import hunt  # It loads the explorer, which a plain run can do without.
+        # These load the explorer, which a plain run can do without.
+        from kvpoll.commands import hunt, run_against
 
-        return hunt.act(plan, arguments, screen)
+        return (hunt if plan.hunts else run_against).act(plan, arguments, screen)
     if plan.checks and (arguments.real or arguments.engine):
         raise BadInput("--check works in the simulator only; leave out --real and --engine")
     with screen.status("reading the input"):

@@ -43,7 +43,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     if not arguments.json:
         _show_store(arguments.store, earlier, len(wanted) - len(missing), screen)
 
-    results = _play(prepared, missing, arguments)
+    results = play(prepared, missing, arguments)
     interrupted = False
     try:
         with closing(results) as ended, screen.progress(plan.scenario, " seeds") as advance:
@@ -68,9 +68,10 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     return exit_status(conclusion, screen, require_checked=arguments.require_checked)
 
 
-def _play(
+def play(
     prepared: Prepared, seeds: list[int], arguments: argparse.Namespace
 ) -> Generator[Record, None, None]:
+    """Run seeds where the options say, and yield each record when it is ready."""
     if arguments.backend == "ray":
         return played_on_ray(prepared, seeds, arguments.jobs)
     jobs = arguments.jobs or os.cpu_count() or 1

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from typing import Final
 
 from kvpoll import sim
 from kvpoll.commands.screen import Screen, plural, seconds
 from kvpoll.sim.campaigns.plan import Prepared
-from kvpoll.sim.campaigns.shrink import BUDGET
+from kvpoll.sim.campaigns.shrink import BUDGET, Tell
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.symptoms import symptom
@@ -19,6 +21,15 @@ def shrink_with_status(
     prepared: Prepared, seed: int, wanted: str | None, budget_s: float, screen: Screen
 ) -> sim.ShrinkResult:
     """Shrink the run of one seed, and show the progress."""
+    with shrinking_status(screen) as progress:
+        return sim.shrink(
+            prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress
+        )
+
+
+@contextlib.contextmanager
+def shrinking_status(screen: Screen) -> Iterator[Tell]:
+    """Yield a function that shows the progress of shrinking."""
     with screen.status("looking for the violation") as show_status:
 
         def progress(what: str, tried: int, best: Document) -> None:
@@ -29,9 +40,7 @@ def shrink_with_status(
                 f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far"
             )
 
-        return sim.shrink(
-            prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress
-        )
+        yield progress
 
 
 def show_shrunk(
