@@ -112,7 +112,7 @@ def test_a_cluster_that_exceeds_the_memory_is_no_internal_error(tmp_path):
     path = tmp_path / "large.toml"
     path.write_text(
         'format = 3\ntitle = "large"\nworkload = { kind = "synthetic" }\n'
-        "topology.decode = { tp = 16, kv_pages = 2000000 }\n"
+        "topology.decode = { tp = 512, kv_pages = 65536 }\n"
     )
     line = ["prlimit", f"--as={700 << 20}", *processes.kvpoll("run", path)]
     ran = processes.run(line, status=2, variables={"OPENBLAS_NUM_THREADS": "1"})
