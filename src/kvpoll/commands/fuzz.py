@@ -16,17 +16,18 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
-from kvpoll.commands.fuzz_files import check_outputs, plain_log
+from kvpoll.commands.fuzz_files import check_outputs, plain_log, unused_path
 from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import INTERRUPTED, Screen
 from kvpoll.commands.status import exit_status
 from kvpoll.harness.signals import handling_signals
-from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.extras import how_to_install
-from kvpoll.spec.source import BadInput, nearest
+from kvpoll.spec.file_access import note_input
+from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
     from kvpoll.fuzzing.findings.finding import Finding
+    from kvpoll.fuzzing.named import Named
     from kvpoll.fuzzing.searching.report import Report
 
 BUDGET_S: Final = 60.0
@@ -35,6 +36,11 @@ PROGRESS_S: Final = 30.0
 
 SEARCH_OPTIONS: Final = (
     "budget", "cases", "seed", "jobs", "known", "corpus", "no_coverage", "sweep", "no_sweep",
+)  # fmt: skip
+
+NOT_IN_COMPARISON: Final = (
+    "seed", "jobs", "known", "update_known", "corpus", "no_coverage", "no_sweep", "real_time",
+    "no_schedulers",
 )  # fmt: skip
 
 SIGHTINGS_FOLDER: Final = "unshrunk"
@@ -52,6 +58,12 @@ def add(parser: argparse.ArgumentParser) -> None:
             "vLLM: a connector's name, or its --kv-transfer-config; "
             "SGLang: mooncake, nixl, mori, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
         ),
+    )
+    parser.add_argument(
+        "--against",
+        metavar="DIR",
+        type=Path,
+        help="play the same cases on the older source tree in DIR, and report only what differs",
     )
     parser.add_argument(
         "--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs"
@@ -85,7 +97,7 @@ def _add_search_options(parser: argparse.ArgumentParser) -> None:
         "--budget",
         metavar="SECONDS",
         type=lasting,
-        help=f"how long to search (default: {BUDGET_S:g})",
+        help=f"how long to search (default: {BUDGET_S:g}; with --against, 300 of CPU time)",
     )
     length.add_argument(
         "--cases", metavar="N", type=whole, help="run so many cases, however long they take"
@@ -153,25 +165,27 @@ def _add_file_options(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Search or replay."""
+    """Search, compare or replay."""
     _check_options(arguments)
     try:
         api = import_module("kvpoll.fuzzing.api")
     except ModuleNotFoundError as error:
         raise BadInput(f"`kvpoll fuzz` needs {error.name}: {how_to_install(error.name)}") from None
-    backend = _backend(arguments.backend)
+    named = _named(arguments)
+    # In a comparison, each tree loads the backend in a process of its own.
+    backend = named.load() if arguments.against is None else None
+    if named.file:
+        note_input(named.file)
     check_outputs(arguments)
-    if arguments.decode:
-        backend = api.vllm_connector(backend, arguments.decode)
-    if arguments.schedulers or arguments.no_schedulers:
-        backend = api.driver_of(backend, arguments.schedulers)
-    if settings := _engine_settings(arguments):
-        backend = api.configured(backend, **settings)
     # With SIGTERM treated as Ctrl-C, a CI job that times out still gets its summary.
     with (
         handling_signals(signal.default_int_handler, signal.SIGTERM),
         plain_log(arguments.log) as arguments.log,
     ):
+        if arguments.against is not None:
+            from kvpoll.commands.fuzz_against import compare
+
+            return compare(named, arguments, screen)
         if arguments.replay is None:
             return _search(api, backend, arguments, screen)
         return _replay(api, backend, arguments, screen)
@@ -179,6 +193,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _check_options(arguments: argparse.Namespace) -> None:
     """Raise BadInput for options that contradict each other."""
+    for name in NOT_IN_COMPARISON if arguments.against is not None else ():
+        if (value := getattr(arguments, name)) is not None and value is not False:
+            raise BadInput(
+                "--against plays a fixed list of cases on a virtual clock, one at a time; "
+                f"leave out --{name.replace('_', '-')}"
+            )
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
     for name in ("budget", "seed", "corpus"):
@@ -193,51 +213,17 @@ def _check_options(arguments: argparse.Namespace) -> None:
         raise BadInput("--update-known needs --known FILE")
 
 
-def _engine_settings(arguments: argparse.Namespace) -> dict[str, str]:
-    """The user's engine flags and request fields."""
-    names = "flags", "prefill_flags", "decode_flags", "fields"
-    return {name: value for name in names if (value := getattr(arguments, name))}
+def _named(arguments: argparse.Namespace) -> Named:
+    """The arguments that name the tested code."""
+    from kvpoll.fuzzing.named import SETTINGS, Named
+
+    is_chosen = arguments.schedulers or arguments.no_schedulers
+    texts = {name: getattr(arguments, name) or "" for name in ("backend", "decode", *SETTINGS)}
+    return Named(**texts, schedulers=arguments.schedulers if is_chosen else None)
 
 
 def _target_words(arguments: argparse.Namespace) -> list[str]:
-    """The arguments that name the tested code."""
-    words = [arguments.backend]
-    if arguments.decode:
-        words += ["--decode", arguments.decode]
-    if arguments.schedulers:
-        words.append("--schedulers")
-    if arguments.no_schedulers:
-        words.append("--no-schedulers")
-    for name, value in _engine_settings(arguments).items():
-        words.append(f"--{name.replace('_', '-')}={value}")
-    return words
-
-
-def _backend(given: str) -> Any:
-    """Load the object that MODULE:NAME or FILE.py:NAME names.
-
-    Any other text is returned as it is.
-    """
-    where, _, name = given.rpartition(":")
-    if given.endswith(".py"):
-        raise BadInput(f"{given}: name the backend's class too, as in {given}:MyBackend")
-    if not where or given.lstrip().startswith("{"):
-        return given
-    import_module("kvpoll.harness.servers.cpu_stubs")  # The module may import SGLang.
-    found = run_file("backend", given)[0] if where.endswith(".py") else _module(where)
-    if name not in found:
-        public = [defined for defined in found if not defined.startswith("_")]
-        raise BadInput(f"{where} has no {name!r}{nearest(name, public)}")
-    return found[name]
-
-
-def _module(name: str) -> dict[str, Any]:
-    """What a module defines. It may be in the working directory."""
-    try:
-        with importing_from(Path.cwd()):
-            return vars(import_module(name))
-    except Exception as error:
-        raise BadInput(f"{name} cannot be imported: {type(error).__name__}: {error}") from None
+    return _named(arguments).words()
 
 
 class _Saver:
@@ -385,12 +371,7 @@ def _replay(api: ModuleType, backend: Any, arguments: argparse.Namespace, screen
 
 def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path:
     """Save a finding and its bug report under an unused name in ``folder``. Return its path."""
-    name = finding.name or "holds"
-    path = folder / f"{name}.jsonl"
-    count = 1
-    while path.exists():
-        count += 1
-        path = folder / f"{name}-{count}.jsonl"
+    path = unused_path(folder, finding.name or "holds")
     finding.save(path, shlex.join(_target_words(arguments)))
     if finding.violations:
         _write_report(finding, path, arguments)

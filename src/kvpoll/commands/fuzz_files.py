@@ -32,6 +32,16 @@ def check_outputs(arguments: argparse.Namespace) -> None:
             raise unwritable(arguments.log, error) from None
 
 
+def unused_path(folder: Path, name: str) -> Path:
+    """Return a path for a finding, with a number after its name if that is taken."""
+    path = folder / f"{name}.jsonl"
+    count = 1
+    while path.exists():
+        count += 1
+        path = folder / f"{name}-{count}.jsonl"
+    return path
+
+
 @contextlib.contextmanager
 def plain_log(log: Path | None) -> Iterator[Path | None]:
     """Yield the file that the backend's processes write to. A log named .gz gets it at the end."""

@@ -11,7 +11,8 @@ Read in this order:
 * ``backend``: the driver of an SGLang backend without schedulers, in the real processes of
   ``system``.
 * ``searching``: runs many cases. ``guidance``: their branch coverage, and the corpus.
+* ``comparing``: plays the same cases on two source trees.
 * ``findings``: the results, their causes and their files.
-* ``api``: ``fuzz``, ``replay`` and the declarations. ``targets`` chooses a driver, and ``given``
-  has the user's flags.
+* ``api``: ``fuzz``, ``replay``, ``compare`` and the declarations. ``targets`` chooses a driver,
+  ``named`` loads one from a command line, and ``given`` has the user's flags.
 """

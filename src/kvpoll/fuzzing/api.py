@@ -1,12 +1,13 @@
-"""``fuzz`` and ``replay``, and what a user needs to declare their own code (docs/fuzz-own.md)."""
+"""``fuzz``, ``replay``, ``compare``, and the names that declare your own code (docs/fuzz.md)."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import shlex
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, get_args
@@ -17,15 +18,19 @@ from kvpoll.fuzzing.case import Case as Case
 from kvpoll.fuzzing.case import Node as Node
 from kvpoll.fuzzing.case import Topology as Topology
 from kvpoll.fuzzing.checks.memory import Memory as Memory
+from kvpoll.fuzzing.comparing import session
+from kvpoll.fuzzing.comparing.result import Comparison as Comparison
+from kvpoll.fuzzing.comparing.result import Difference as Difference
 from kvpoll.fuzzing.findings.finding import Finding as Finding
 from kvpoll.fuzzing.findings.finding import checked_in as checked_in
 from kvpoll.fuzzing.findings.finding import finding_of, read_case
 from kvpoll.fuzzing.findings.known import load_known
 from kvpoll.fuzzing.findings.replayed import Replayed as Replayed
-from kvpoll.fuzzing.given import Given
+from kvpoll.fuzzing.given import Given, given_of
 from kvpoll.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from kvpoll.fuzzing.libraries.fabric import Port as Port
 from kvpoll.fuzzing.libraries.fabric import Transfer as Transfer
+from kvpoll.fuzzing.named import Named
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.cluster import Job as Job
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster as EngineCluster
@@ -54,6 +59,7 @@ from kvpoll.fuzzing.vllm.declaration import Site as Site
 from kvpoll.spec.source import BadInput
 
 JOBS_MAX: Final = 256
+COMPARISON_CPU_S: Final = 300.0
 
 
 def _check_counts(jobs: int, cases: int | None) -> None:
@@ -209,6 +215,69 @@ def replay_all(
             yield Replayed(**vars(finding_of(driver, case, played)), checked_before=checked_before)
 
     return isolated(run, log)
+
+
+def compare(
+    backend: str | Mapping[str, Any],
+    against: Path | str,
+    *,
+    case: Case | Path | str | None = None,
+    budget_s: float = COMPARISON_CPU_S,
+    cases: int | None = None,
+    progress: Callable[[Comparison], object] | None = None,
+    log: Path | None = None,
+    **settings: Any,
+) -> Comparison:
+    """Play the same cases on the code that this environment imports, and on an older tree.
+
+    The result is true if the changed code was reached, and no violation is new.
+
+    * backend: as on the command line, because each tree imports it anew: a name, a
+      ``--kv-transfer-config``, "MODULE:NAME" or "FILE.py:NAME".
+    * against: the folder that has the old packages, or the root of their checkout.
+    * case: play only this ``Case`` or saved file.
+    * budget_s: no case starts after so many CPU seconds, including both imports. Shrinking follows.
+      ``math.inf`` plays all cases.
+    * cases: instead of the budget, play this many.
+    * progress: called with the result so far after each case. If it returns true, no case follows.
+    * log: the file for the output of both trees.
+    * settings: ``decode``, ``schedulers``, ``flags``, ``prefill_flags``, ``decode_flags`` and
+      ``fields``, like the command's options.
+
+    Ctrl-C ends the comparison, and returns a result without a verdict.
+    Raises BadInput if a tree cannot be imported or serves no request, or if the folder has nothing
+    that the backend loads.
+    """
+    _check_counts(1, cases)
+    named = _named(backend, settings)
+    if case is not None:
+        given = given_of(named.flags, named.prefill_flags, named.decode_flags, named.fields)
+        case = _configure(case if isinstance(case, Case) else read_case(Path(case)), case, given)
+    limits = session.Limits(cases=cases) if cases else session.Limits(cpu_s=budget_s)
+    with session.started(named, Path(against), log, sweeps=case is None) as comparison:
+        try:
+            if case is None:
+                comparison.search(limits, progress or (lambda _: None))
+                comparison.shrink(limits)
+            else:
+                comparison.replay(case)
+        except KeyboardInterrupt:
+            comparison.result.interrupted = True
+        return comparison.conclude()
+
+
+def _named(backend: object, settings: Mapping[str, Any]) -> Named:
+    """Return the arguments of ``compare`` as a command line would have them."""
+    if not isinstance(backend, str | Mapping):
+        raise BadInput(f'each tree has to import {backend!r} itself; name it as "MODULE:NAME"')
+    texts = {}
+    for name, value in {"backend": backend, **settings}.items():
+        if name not in Named._fields:
+            raise TypeError(f"compare() got an unexpected keyword argument {name!r}")
+        if isinstance(value, Mapping):
+            value = json.dumps(dict(value))
+        texts[name] = shlex.join(map(str, value)) if isinstance(value, list | tuple) else value
+    return Named(**texts)
 
 
 def _configure(case: Case, source: Case | Path | str, given: Given) -> Case:

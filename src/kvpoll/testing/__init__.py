@@ -4,7 +4,7 @@
 scenarios with Hypothesis, and ``kvpoll.testing.plugin`` makes pytest collect scenario files.
 ``TransportConformance`` is the test suite for a byte transport, and ``BackendConformance`` the one
 for a KV-transfer backend of SGLang. ``fuzz`` searches such a backend or a vLLM connector for
-violations, and ``replay`` runs a finding again (docs/fuzz.md).
+violations, ``replay`` runs a finding again, and ``compare`` checks a change to one (docs/fuzz.md).
 
 Names are imported on first use, because each needs other optional packages.
 
@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.fuzzing.api import fuzz, replay
+    from kvpoll.fuzzing.api import compare, fuzz, replay
     from kvpoll.fuzzing.backend.declaration import BackendClasses
     from kvpoll.sim.inputs.own_invariants import invariant
     from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning
@@ -41,6 +41,7 @@ __all__ = [
     "TransportConformance",
     "UncheckedWarning",
     "assert_holds",
+    "compare",
     "fuzz",
     "invariant",
     "replay",
@@ -54,6 +55,7 @@ _HOMES = {
     "TransportConformance": "testing.conformance",
     "UncheckedWarning": "sim.outcomes.doubts",
     "assert_holds": "testing.assertions",
+    "compare": "fuzzing.api",
     "fuzz": "fuzzing.api",
     "invariant": "sim.inputs.own_invariants",
     "replay": "fuzzing.api",

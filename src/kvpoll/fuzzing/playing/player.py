@@ -37,10 +37,13 @@ from kvpoll.fuzzing.checks import gaps
 from kvpoll.fuzzing.checks.evidence import Evidence
 from kvpoll.fuzzing.checks.message_events import with_messages
 from kvpoll.fuzzing.checks.places import placed
+from kvpoll.fuzzing.comparing import probes as change_probes
+from kvpoll.fuzzing.comparing.hunks import Mark
 from kvpoll.fuzzing.generation.interleavings import overlaps
 from kvpoll.fuzzing.guidance import tracer
 from kvpoll.fuzzing.guidance.tracer import Moment
 from kvpoll.fuzzing.playing import router
+from kvpoll.fuzzing.playing.behaviour import Behaviour, behaviour_of
 from kvpoll.fuzzing.playing.cluster import Cluster
 from kvpoll.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.fuzzing.playing.hit_probe import HitProbe
@@ -81,6 +84,7 @@ class Run(NamedTuple):
     * violations: in order of time.
     * overlaps: how close a case that has held came to a race; see ``interleavings``.
     * trail: its turns, each with the branches of the tested code that it has reached.
+    * behaviour, marks: what a comparison of two trees needs; see ``comparing``.
 
     The other fields are as in ``Cluster``.
     """
@@ -93,6 +97,8 @@ class Run(NamedTuple):
     evidence: Evidence = Evidence()
     overlaps: int = 0
     trail: tuple[Moment, ...] = ()
+    behaviour: Behaviour | None = None
+    marks: frozenset[Mark] = frozenset()
 
 
 def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
@@ -147,6 +153,7 @@ class Player:
         self._agenda: list[_Planned] = []
         self._numbers = itertools.count()
         self._end_t = math.inf
+        self._cleanup_s: float | None = None
         self._trail: list[Moment] = []
         self._begin_step(None)
 
@@ -323,7 +330,9 @@ class Player:
         if engines:
             # Pages that wait for a timeout are released some time after the answer.
             limit_s = 2 * engines.case.timeout_s + GRACE_S
+            began_t = self._now
             self._run_until(lambda: not engines.holds_anything(), limit_s)
+            self._cleanup_s = self._now - began_t
         if not self._cluster.is_broken:
             self._cluster.survey()
         if engines and not engines.is_broken:
@@ -344,6 +353,8 @@ class Player:
             has_loaded=cluster.has_loaded,
             fired=frozenset(cluster.fired),
             trail=(*self._trail, Moment(step=None, points=tracer.take())),
+            behaviour=behaviour_of(self._router.requests, cluster.events, self._cleanup_s),
+            marks=change_probes.take(),
         )
         events = cluster.events
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvpoll.fuzzing.case import PAGE_TOKENS, ROOM_BASE, SIDES, Abort, Request, Retry
 from kvpoll.fuzzing.playing.cluster import Cluster, Job
@@ -27,6 +27,13 @@ Later = Callable[[float, Callable[[], None]], None]
 """Calls a function after so many seconds."""
 
 
+class Ending(NamedTuple):
+    """The end of a leg. cause: that of its failure. after_s: since the request was sent."""
+
+    cause: str | None
+    after_s: float
+
+
 @dataclass
 class Routed:
     """A request in the router.
@@ -34,6 +41,7 @@ class Routed:
     * legs: the sides that have not ended it.
     * reached: the sides that have received it.
     * cause: that of its first failure.
+    * endings: how each side has ended it.
     """
 
     job: Job
@@ -42,6 +50,7 @@ class Routed:
     reached: set[str] = field(default_factory=set)
     cause: str | None = None
     is_answered: bool = False
+    endings: dict[str, Ending] = field(default_factory=dict)
 
 
 class Router:
@@ -180,6 +189,7 @@ class Router:
         if side not in routed.legs:
             return
         routed.legs.remove(side)
+        routed.endings[side] = Ending(cause, self._cluster.processes.clock.now - routed.admitted_t)
         routed.cause = routed.cause or cause
         is_decode_next = self._cluster.is_prefill_first and side == "prefill"
         fails_at_once = is_decode_next or self._cluster.case.topology.router_cancels
