@@ -18,7 +18,7 @@ example: $(DEMO_STAMP) $(TRANSFORMERS)/.unpacked
 test-long: $(FULL_STAMP)
 	@$(PYTEST) -m 'slow and long and not engines' $(ARGS)
 
-## generated: 2,000 generated scenarios and 2,000 swarm seeds as each adapter (ARGS="--first-seed 5000")
+## generated: a new sample of generated scenarios, swarm seeds and histories (ARGS="--share 1" runs all)
 generated: $(FULL_STAMP)
 	@$(TOOL) tools.generated $(ARGS)
 

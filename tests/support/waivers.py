@@ -4,6 +4,7 @@ A waiver takes the events of a run, and returns a sentence for everything beyond
 hang or leak fails, also in a run that breaks the same invariant for a known reason.
 """
 
+import math
 from functools import cache
 from pathlib import Path
 
@@ -20,11 +21,14 @@ WAITS = {"L2", "L9", "L12", "R1"}
 WAITS_PATH = Path(__file__).with_name("history_waits.txt")
 WAITS_HEAD = """\
 # The histories in which a leg is known to wait for its timeout. Each column is one of
-# histories.DEPLOYMENTS. `make generated ARGS="0 0 --mixed 0 --outlasting 0 --pin-waits"` writes this file.
+# histories.DEPLOYMENTS. `make generated ARGS=--pin-waits` writes this file.
 """
 
 LAST_LEG_S = 15
 """Every leg of a history has arrived by then."""
+
+SGLANG_TIMEOUT_S = 300
+"""The longest that an adapter's prefill waits for decode's pages."""
 
 ONE_FOR_EACH_ROOM = {"rooms", "leases", "aux_rows", "dropped", "room_numbers"}
 BOOKKEEPING = {"timers", "rooms_by_peer", "peers", "publications", "untold", "endings", "pins"}
@@ -81,6 +85,28 @@ def beyond_history_limits(history, deployment, events, may_wait=False):
         if event.t > due_s:
             problems.append(f"{type(event).__name__} on {event.node} came only at {event.t:.0f} s")
     return problems
+
+
+# -- a room that is reused among prefill's DP ranks
+
+
+def is_reused_room_misled(scenario, adapter, events):
+    """Return whether all that broke is a stall or a failure in one reused room, which then ended.
+
+    Without attempt numbers, a request can take what an earlier one left on another DP rank.
+    """
+    topology = scenario.get("topology", {})
+    has_numbers = not (adapter or topology.get("adapter"))
+    violations = of_type(trace.Violated, events)
+    if has_numbers or topology.get("prefill", {}).get("dp", 1) == 1 or len(violations) != 1:
+        return False
+    (violation,) = violations
+    if violation.invariant not in ("L9", "L11") or violation.pair is None:
+        return False
+    results = of_type(trace.Resulted, events)
+    ends_s = {each.pair: each.t for each in results if each.pair[0] == violation.pair[0]}
+    due_s = violation.t + SGLANG_TIMEOUT_S
+    return len(ends_s) > 1 and ends_s.get(violation.pair, math.inf) <= due_s
 
 
 # -- a transport without a fence

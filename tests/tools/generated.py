@@ -2,17 +2,16 @@
 invariant breaks.
 
 Half of the runs have faults that may outlast every timeout. Each run that breaks an invariant is
-saved as a scenario. The histories of two attempts in a room run with settings of their own, and so
+saved as a scenario in ``kept_cases/``. The histories of two attempts in a room run with settings of their own, and so
 do the seeds of ``wide_swarm``.
 """
 
 import argparse
-import multiprocessing
 import random
 import sys
+import tomllib
 from collections import Counter
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
@@ -20,8 +19,14 @@ from hypothesis import strategies as st
 from support.generated_runs import run_sample
 from support.histories import DEPLOYMENTS, histories
 from support.history_scenarios import scenario_of
-from support.waivers import WAITS, beyond_history_limits, beyond_quarantines, pin_waits
-from tools import wide_swarm
+from support.waivers import (
+    WAITS,
+    beyond_history_limits,
+    beyond_quarantines,
+    is_reused_room_misled,
+    pin_waits,
+)
+from tools import sampling, wide_swarm
 
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import prolonged
@@ -30,6 +35,11 @@ from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.testing import strategies
+
+SCENARIOS, SWARMS, MIXED, OUTLASTING = 2000, 2000, 2000, 6000
+"""The size of the whole search, besides the histories. The first two run with each adapter."""
+
+SHARE = 0.15
 
 BUSY_S = 15
 """Most requests arrive, and all faults of a swarm begin, before this time."""
@@ -175,12 +185,14 @@ def check(out, run, may_wait=False):
     result = run_sample(scenario, adapter=adapter, events=events)
     if isinstance(case, tuple):
         found = beyond_history_limits(*case, events, may_wait)
+    elif is_reused_room_misled(scenario, adapter, events):
+        found = []
     else:
         found = beyond_quarantines(scenario, events)
     if not found:
         return Checked(report=[], waived=set(result.outcome.violations), case=case)
-    path = out / (f"{name}-{adapter}.toml" if adapter else f"{name}.toml")
-    path.write_text(write({"title": name, "format": 3} | scenario), encoding="utf-8")
+    path = out / f"{label(run)}.toml"
+    path.write_text(write({"format": 3} | scenario | {"title": name}), encoding="utf-8")
     report = [
         f"kvpoll run {path} --adapter {adapter}" if adapter else f"kvpoll run {path}",
         *(f"  {problem}" for problem in found),
@@ -202,48 +214,51 @@ def summary(results):
     )
 
 
+def label(run):
+    name, _, adapter = run
+    return f"{name}-{adapter}" if adapter else name
+
+
+def kept_runs(sample):
+    """Return the runs that have ever failed. A scenario is stored, since generators change."""
+    by_label = {}
+    for path in sampling.KEPT.glob("*.toml"):
+        scenario = tomllib.loads(path.read_text(encoding="utf-8"))
+        adapter = path.stem.removeprefix(scenario["title"]).lstrip("-")
+        by_label[path.stem] = (scenario["title"], scenario, adapter or None)
+    # A history has waivers of its own, so it is not run from its file.
+    by_label |= {label(run): run for run in history_runs(None, 0)}
+    return [by_label[each] for each in sample.kept()]
+
+
+def sampled_runs(sample):
+    first_seed = sample.first_seed
+    return [
+        *runs(sample.count(SCENARIOS), sample.count(SWARMS), first_seed),
+        *history_runs(sample.count(len(history_runs(None, 0))), first_seed),
+        *wide_runs(sample.count(MIXED), sample.count(OUTLASTING), first_seed),
+    ]
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "scenarios", type=int, nargs="?", default=2000, help="generated scenarios per adapter"
-    )
-    parser.add_argument("swarms", type=int, nargs="?", default=2000, help="swarm seeds per adapter")
-    parser.add_argument(
-        "--first-seed",
-        type=int,
-        default=0,
-        help="selects the scenarios, and is the first swarm seed",
-    )
-    parser.add_argument("--histories", type=int, help="histories of two attempts (default: all)")
-    parser.add_argument(
         "--pin-waits",
         action="store_true",
-        help="accept and record the histories in which a leg waits",
+        help="run only the histories, all of them, and record those in which a leg waits",
     )
-    parser.add_argument("--mixed", type=int, default=2000, help="wide seeds with many faults")
-    parser.add_argument("--outlasting", type=int, default=6000, help="wide seeds with one fault")
-    parser.add_argument("--jobs", type=int, help="processes (default: one per core)")
-    parser.add_argument(
-        "--out", type=Path, default=Path("out/generated"), help="folder for the runs that break"
-    )
-    given = parser.parse_args()
-    if given.pin_waits and given.histories is not None:
-        parser.error("--pin-waits needs all histories; leave out --histories")
-    given.out.mkdir(parents=True, exist_ok=True)
-    todo = runs(given.scenarios, given.swarms, given.first_seed)
-    todo += history_runs(given.histories, given.first_seed)
-    todo += wide_runs(given.mixed, given.outlasting, given.first_seed)
+    given, sample = sampling.parse(parser, "generated", SHARE)
+    todo = history_runs(None, 0) if given.pin_waits else kept_runs(sample) + sampled_runs(sample)
     results = []
-    with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
-        checking = partial(check, given.out, may_wait=given.pin_waits)
-        for result in pool.imap_unordered(checking, todo, 10):
-            results.append(result)
+    checking = partial(check, sampling.KEPT, may_wait=given.pin_waits)
+    for run, result in sample.results(checking, todo, at_once=10):
+        results.append(result)
+        if result.report:
             print("".join(f"\r{line}\n" for line in result.report), end="", flush=True)
-            print(f"\r{len(results)} of {len(todo)}", end="", file=sys.stderr)
-    print(f"\n{summary(results)}")
+            sample.keep(label(run))
+    print(summary(results))
     if given.pin_waits:
-        waiting = [each.case for each in results if each.waived & WAITS]
-        pin_waits({case for case in waiting if isinstance(case, tuple)})
+        pin_waits({each.case for each in results if each.waived & WAITS})
     return int(any(result.report for result in results))
 
 

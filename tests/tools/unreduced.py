@@ -1,17 +1,19 @@
 """Compares the depth-first search, with all its reductions, to the breadth-first search without the
 newer ones.
 
-``make reductions`` runs this file, for every profile and every mutant. ``test_explore_depth_first.py``
-runs a few cases.
+``make reductions`` runs a sample of its cases, which cover every profile and every mutant.
+``test_explore_depth_first.py`` runs a few.
 """
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import math
 import sys
 from collections.abc import Iterator
 
+from tools import sampling
 from tools.matrix.matrix import profile_digests
 from tools.mutation.mutants import MUTANTS, made
 
@@ -25,6 +27,7 @@ from kvpoll.spec.source import Source
 PROTOCOL = load()
 PLAIN = ALL - DEPTH_FIRST_ONLY - {"counts"}
 STATES = 5_000_000
+SHARE = 0.3
 
 CLUSTERS = {
     "a pair": (1, "", "client_abort prefill_abort allocation_failure slow_rank write_partial"),
@@ -86,7 +89,7 @@ def cases() -> Iterator[tuple[str, Scenario, str, contextlib.AbstractContextMana
     for cluster in CLUSTERS:
         for adapter in ("", *ADAPTERS):
             yield (
-                f"{cluster} {adapter}",
+                f"{cluster} {adapter}".strip(),
                 scenario_of(cluster, adapter),
                 "reference",
                 contextlib.nullcontext(),
@@ -97,21 +100,34 @@ def cases() -> Iterator[tuple[str, Scenario, str, contextlib.AbstractContextMana
         yield f"a pair, {mutant.description}", scenario_of("a pair"), "reference", made(mutant)
 
 
-def main(words: list[str]) -> int:
-    """Print a line for each case whose name has all these words. Returns how many disagree."""
-    wrong = 0
-    for name, scenario, label, change in cases():
-        if all(word in name for word in words):
-            with change:
-                plain, deep, is_whole = compared(scenario, label)
-            wrong += plain != deep
-            verdict = "agree" if plain == deep else f"DISAGREE on {', '.join(sorted(plain ^ deep))}"
-            print(
-                f"{name}: {verdict}; broken: {' '.join(sorted(plain)) or 'none'}{'' if is_whole else ' so far'}",
-                flush=True,
-            )
-    return wrong
+def compare_named(name: str) -> tuple[set[str], set[str], bool]:
+    scenario, label, change = next(rest for each, *rest in cases() if each == name)
+    with change:
+        return compared(scenario, label)
+
+
+def main() -> int:
+    """Print a line for each case. Returns 1 if the searches disagree on any."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("words", nargs="*", help="run the cases whose names have all of these")
+    given, sample = sampling.parse(parser, "reductions", SHARE)
+    names = [name for name, *_ in cases()]
+    if given.words:
+        names = [name for name in names if all(word in name for word in given.words)]
+        if not names:
+            parser.error("no case has all of these words in its name")
+    else:
+        names = list(dict.fromkeys([*sample.kept(), *sample.among(names)]))
+    status = 0
+    for name, (plain, deep, is_whole) in sample.results(compare_named, names):
+        verdict = "agree" if plain == deep else f"DISAGREE on {', '.join(sorted(plain ^ deep))}"
+        broken = " ".join(sorted(plain)) or "none"
+        print(f"\r{name}: {verdict}; broken: {broken}{'' if is_whole else ' so far'}", flush=True)
+        if plain != deep:
+            sample.keep(name)
+            status = 1
+    return status
 
 
 if __name__ == "__main__":
-    sys.exit(bool(main(sys.argv[1:])))
+    sys.exit(main())

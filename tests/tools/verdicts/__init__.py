@@ -4,5 +4,5 @@
 * ``generated``: small scenarios with drawn faults.
 * ``compare``: what each tool finds in one case, and the rules that their findings must obey.
 * ``defects``: the scenarios in which each defect breaks what its file lists.
-* ``__main__``: `make verdicts`, which compares all cases. ``test_verdicts.py`` has a sample.
+* ``__main__``: `make verdicts`, which samples all cases. ``test_verdicts.py`` has a fixed few.
 """

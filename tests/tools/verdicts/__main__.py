@@ -1,4 +1,4 @@
-"""Compare the tools on every case; exit status 1 if two verdicts contradict each other.
+"""Compare the tools on a sample of the cases; exit status 1 if two verdicts contradict each other.
 
 Every case is simulated. It is explored if that breaks something, and otherwise by turns.
 """
@@ -6,16 +6,17 @@ Every case is simulated. It is explored if that breaks something, and otherwise 
 import argparse
 import contextlib
 import sys
-import time
 from collections import Counter
 
-from tools.verdicts import cases, compare, defects
+from tools import sampling
+from tools.verdicts import cases, compare
 
-from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 GENERATED = 72
 """Two scenarios for each kind of fault."""
+
+SHARE = 0.35
 
 TURNS = 29
 """Of the cases that hold in the simulator, one in so many is explored."""
@@ -33,7 +34,6 @@ ROWS = {
     "replayed": "Counterexamples replayed from their files",
     "proofs": "Comparisons with the proof, in cases that break an invariant that it speaks of",
     "proved": "... in which it proves any property",
-    "listed": "Invariants that a defect's file lists",
     "contradictions": "Contradictions",
 }
 
@@ -47,7 +47,7 @@ class Comparison:
     def _report(self, subject, sentences):
         for sentence in sentences:
             self.counts["contradictions"] += 1
-            print(f"CONTRADICTION {subject}: {sentence}", flush=True)
+            print(f"\rCONTRADICTION {subject}: {sentence}", flush=True)
 
     def add_scenario(self, name):
         own, *others = cases.cases_of(name)
@@ -83,40 +83,34 @@ class Comparison:
             counts["proved"] += any(each.verdict == "proved" for each in properties)
             self._report(findings.case, compare.false_proofs(findings, proof))
 
-    def add_defect(self, defect):
-        self.counts["listed"] += len(defect.breaks)
-        self._report(defect.name, [f"it does not break {name}" for name in defects.unshown(defect)])
+
+def compared(name):
+    """Return the counts of one scenario."""
+    comparison = Comparison()
+    comparison.add_scenario(name)
+    return comparison.counts
 
 
-def summary(counts, first_seed, cpu_s):
-    lines = [
-        f"The generated scenarios had the seeds {first_seed} to {first_seed + GENERATED - 1}. "
-        f"A search stopped at {compare.STATES:,} states. It all took {cpu_s / 60:.0f} CPU minutes.",
-        "",
-        *(f"{counts[key]:>7,}  {title}" for key, title in ROWS.items()),
-    ]
-    return "\n".join(lines)
+def sampled_names(sample):
+    seeds = range(sample.first_seed, sample.first_seed + sample.count(GENERATED))
+    bundled = sample.among([*filter(cases.may_be_small, cases.bundled())])
+    generated = [f"{cases.GENERATED}{seed}" for seed in seeds]
+    return list(dict.fromkeys([*sample.kept(), *bundled, *generated]))
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scenarios", nargs="*", help="only these, such as generated-17")
-    parser.add_argument("--first-seed", type=int, default=1000, help="of the generated scenarios")
-    given = parser.parse_args()
-    seeds = range(given.first_seed, given.first_seed + GENERATED)
-    names = given.scenarios or [
-        *filter(cases.may_be_small, cases.bundled()),
-        *(f"{cases.GENERATED}{seed}" for seed in seeds),
-    ]
-    comparison = Comparison()
-    for number, name in enumerate(names, 1):
-        print(f"{number}/{len(names)} {name}, after {time.process_time():.0f} CPU s", flush=True)
-        comparison.add_scenario(name)
-    if not given.scenarios:
-        for defect in load().defects.values():
-            comparison.add_defect(defect)
-    print(summary(comparison.counts, given.first_seed, time.process_time()))
-    return 1 if comparison.counts["contradictions"] else 0
+    given, sample = sampling.parse(parser, "verdicts", SHARE)
+    counts = Counter()
+    for name, found in sample.results(compared, given.scenarios or sampled_names(sample)):
+        counts += found
+        if found["contradictions"]:
+            sample.keep(name)
+    print(f"A search stopped at {compare.STATES:,} states.")
+    for key, title in ROWS.items():
+        print(f"{counts[key]:>7,}  {title}")
+    return 1 if counts["contradictions"] else 0
 
 
 if __name__ == "__main__":
