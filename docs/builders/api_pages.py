@@ -31,8 +31,9 @@ CONTENTS: Final = {
     },
     "sim.md": {
         "kvpoll.sim": """
-            run hunt explore shrink Options RunResult ExploreResult ShrinkResult HuntResult
-            Violation Counterexample Outcome Scenario load_scenario find names_available Run
+            run compare hunt explore shrink Options RunResult ExploreResult ShrinkResult HuntResult
+            Comparison Violation Counterexample Outcome Scenario load_scenario find names_available
+            Run
         """
     },
     "testing.md": {
