@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 MODULES: Final = {
-    "": ("aiohttp", "msgspec", "numpy", "prometheus_client", "requests", "zmq"),
+    "": ("aiohttp", "msgspec", "numpy", "prometheus_client", "psutil", "requests", "zmq"),
     "sim": ("bm25s", "rich", "scipy", "simpy", "snowballstemmer", "tomli_w"),
     "proof": ("z3",),
     "reports": ("matplotlib", "perfetto"),

@@ -24,9 +24,6 @@ from kvpoll.runtime.system.port_limits import (
 )
 from kvpoll.runtime.transports.writing.writer_thread import accept
 
-CONNECTIONS_MAX: Final = METRICS.connections
-"""Each connection has a thread. When there are more, an old one is closed."""
-
 SCRAPES_PER_S: Final = 50
 """A scrape holds the engine's GIL for milliseconds. Clients beyond this rate wait in the kernel's
 queue.

@@ -1,54 +1,58 @@
-"""The IP addresses of this process's network interfaces, which the standard library cannot list."""
+"""The network interfaces of this process's namespace that are up, and their IP addresses."""
 
 from __future__ import annotations
 
-import ctypes
+import fcntl
 import ipaddress
 import socket
+import struct
+import sys
 from typing import Final
 
-_PLACES: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-"""Offset and length of the address in each family's ``sockaddr``."""
+import psutil
 
+_SIOCGIFFLAGS: Final = 0x8913
 _UP: Final = 0x1
-
-
-class _Entry(ctypes.Structure):
-    """The first fields of Linux's ``struct ifaddrs``."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p),
-        ("name", ctypes.c_char_p),
-        ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-    )
+_LOOPBACK: Final = 0x8
+_IFREQ: Final = struct.Struct("16sH22x")
 
 
 def addresses_by_interface() -> dict[str, list[str]]:
     """Return the addresses of each interface that is up; nothing if they cannot be listed."""
-    libc = ctypes.CDLL(None)
-    first = ctypes.c_void_p()
-    if libc.getifaddrs(ctypes.byref(first)) != 0:
-        return {}
-    found: dict[str, list[str]] = {}
     try:
-        position = first.value
-        while position:
-            entry = _Entry.from_address(position)
-            if entry.flags & _UP and (address := _address_of(entry)):
-                found.setdefault(entry.name.decode(errors="replace"), []).append(address)
-            position = entry.next
-    finally:
-        libc.freeifaddrs(first)
-    return found
+        flags, entries = _flags_of_those_up(), psutil.net_if_addrs()
+    except OSError:
+        return {}
+    return {
+        name: [each.address for each in own if _is_usable(each.family, each.address)]
+        for name, own in entries.items()
+        if name.partition(":")[0] in flags  # An alias, such as eth0:1, is up with its interface.
+    }
 
 
-def _address_of(entry: _Entry) -> str | None:
-    family = entry.address and ctypes.c_ushort.from_address(entry.address).value
-    if family not in _PLACES:
-        return None
-    offset, length = _PLACES[family]
-    address = ipaddress.ip_address(ctypes.string_at(entry.address + offset, length))
-    # A peer could use such an address only with the name of its own interface.
-    needs_zone = address.version == 6 and address.is_link_local
-    return None if needs_zone else str(address)
+def open_interfaces() -> list[str]:
+    """Return the interfaces that are up and not loopback. Raises OSError if that cannot be known.
+
+    A fresh namespace may have tunnels that are down, which can receive nothing.
+    """
+    return [name for name, bits in _flags_of_those_up().items() if not bits & _LOOPBACK]
+
+
+def _is_usable(family: int, address: str) -> bool:
+    if family == socket.AF_INET6:
+        # A peer could use a link-local address only with the name of its own interface.
+        return not ipaddress.ip_address(address).is_link_local
+    return family == socket.AF_INET
+
+
+def _flags_of_those_up() -> dict[str, int]:
+    # /sys shows the namespace in which it was mounted. psutil would also ask each driver for its
+    # speed, and fail if one refuses.
+    if sys.platform != "linux":
+        raise OSError(f"the flags of interfaces cannot be read on {sys.platform}")
+    flags = {}
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
+        for _, name in socket.if_nameindex():
+            answer = fcntl.ioctl(any_socket, _SIOCGIFFLAGS, _IFREQ.pack(name.encode(), 0))
+            _, flags[name] = _IFREQ.unpack(answer)
+    return {name: bits for name, bits in flags.items() if bits & _UP}

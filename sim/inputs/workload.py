@@ -28,9 +28,6 @@ from kvpoll.spec.source import BadInput, Source
 WORKLOADS: Final = Path(__file__).parents[1] / "workloads"
 """Folder of the fitted models, one ``<name>.toml`` each."""
 
-BLOCK_TOKENS: Final = 512
-"""The tokens behind each entry of a Mooncake trace's ``hash_ids``. The last may have fewer."""
-
 REQUESTS_MAX: Final = 1_000_000
 """The most requests that one run simulates: about eighty times the recorded hour."""
 

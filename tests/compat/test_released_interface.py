@@ -23,6 +23,7 @@ INTENDED: dict[str, list[str]] = {
         "/kvpoll.runtime.Layout: parameter block_pages is no longer at position 28",
         "/kvpoll.runtime.RankGroup: parameter waits_for_device is gone",
     ],
+    "integration": ["/extras: mooncake is gone"],
 }
 """By part of the snapshot, the differences that are meant, as the test below prints them.
 

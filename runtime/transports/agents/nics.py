@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.spec import file_limits
@@ -87,11 +89,10 @@ def chosen(given: str | Mapping[Any, str], gpu: int, overridden_by: str | None) 
 
 def traffic(is_sent: bool) -> dict[str, int]:
     """The bytes that each network interface and RDMA device has sent or received so far."""
-    nbytes = {}
-    column = 8 if is_sent else 0
-    for line in _read(Path("/proc/net/dev")).splitlines()[2:]:
-        name, _, counts = line.rpartition(":")
-        nbytes[name.strip()] = int(counts.split()[column])
+    nbytes = {
+        name: counts.bytes_sent if is_sent else counts.bytes_recv
+        for name, counts in psutil.net_io_counters(pernic=True, nowrap=False).items()
+    }
     counter = "port_xmit_data" if is_sent else "port_rcv_data"
     for name in present():
         files = (CLASSES / "infiniband" / name).glob(f"ports/*/counters/{counter}")

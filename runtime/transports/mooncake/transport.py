@@ -37,15 +37,12 @@ Mooncake's limits, and how this transport handles them:
 
 from __future__ import annotations
 
-import fcntl
 import os
-import socket
-import struct
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.runtime.system.addresses import advertised, resolve
+from kvpoll.runtime.system.interfaces import open_interfaces
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.libraries import is_before, release_of, warn_if_newer
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
@@ -62,11 +59,6 @@ ISOLATE: Final = (
     "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; "
     'exec "$@"\' - COMMAND'
 )
-
-_SIOCGIFFLAGS: Final = 0x8913
-_UP: Final = 0x1
-_LOOPBACK: Final = 0x8
-_IFREQ: Final = struct.Struct("16sH22x")
 
 SETTINGS: Final = {
     QUEUE: "65535",
@@ -305,21 +297,3 @@ def refuse_open_interfaces() -> None:
             "writes from anyone who connects; "
             f"on a trusted network set the option allow_all_interfaces=True, or {ISOLATE}"
         )
-
-
-def open_interfaces() -> list[str]:
-    """Return the interfaces that are up and not loopback. Raises OSError if that cannot be known.
-
-    It uses an ioctl, because /sys shows the namespace in which it was mounted, and not that of this
-    process. A fresh namespace may have tunnels that are down, which can receive nothing.
-    """
-    if sys.platform != "linux":
-        raise OSError(f"the flags of interfaces cannot be read on {sys.platform}")
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
-        flags = {name: _flags(any_socket, name) for _, name in socket.if_nameindex()}
-    return [name for name, bits in flags.items() if bits & _UP and not bits & _LOOPBACK]
-
-
-def _flags(any_socket: socket.socket, name: str) -> int:
-    answer = fcntl.ioctl(any_socket, _SIOCGIFFLAGS, _IFREQ.pack(name.encode(), 0))
-    return int(_IFREQ.unpack(answer)[1])

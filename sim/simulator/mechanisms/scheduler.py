@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from kvpoll.sim.hooks import Hooks, Pages
 from kvpoll.sim.schedulers.messages import Command
@@ -15,11 +15,9 @@ from kvpoll.sim.simulator.mechanisms.stage import MechanismContext, Waits
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import GivenUp, Pair, Released
-from kvpoll.spec.vocabulary import POLL_NUMBERS, Incarnation
+from kvpoll.spec.vocabulary import POLL_NAMES, POLL_NUMBERS, Incarnation
 from kvpoll.statemachine.agreement import FAILED, Report
 from kvpoll.statemachine.ranks.host import Host, Request
-
-POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 
 
 class HookedMemory(SourceMemory):

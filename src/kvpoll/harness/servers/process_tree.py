@@ -6,8 +6,9 @@ import contextlib
 import os
 import signal
 import time
-from pathlib import Path
 from typing import Final, NamedTuple
+
+import psutil
 
 POLL_S: Final = 0.01
 
@@ -22,7 +23,7 @@ def kill_session(leader: int) -> None:
     """Kill a process, the members of its session and their descendants, and wait for their exit.
 
     A signal to the process group is not enough: the ranks under vLLM's supervisor have groups of
-    their own. Only Linux lists its processes in ``/proc``, so elsewhere this finds none.
+    their own.
     """
     doomed = {leader}
     while doomed := _with_descendants(doomed, leader):
@@ -54,13 +55,8 @@ def _with_descendants(pids: set[int], session: int) -> set[int]:
 def _running() -> list[_Process]:
     """List all processes but the zombies, which only wait for a parent to collect their status."""
     processes = []
-    for folder in Path("/proc").glob("[0-9]*"):
-        try:
-            status = (folder / "stat").read_bytes()
-        except OSError:  # It has exited meanwhile.
-            continue
-        # The name comes before these fields. It is in parentheses, and can contain any character.
-        state, parent, _group, session, *_ = status.rpartition(b")")[2].split()
-        if state not in (b"Z", b"X"):
-            processes.append(_Process(int(folder.name), int(parent), int(session)))
+    for each in psutil.process_iter():
+        with contextlib.suppress(psutil.Error, OSError):  # It has exited meanwhile.
+            if each.status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD):
+                processes.append(_Process(each.pid, each.ppid(), os.getsid(each.pid)))
     return processes

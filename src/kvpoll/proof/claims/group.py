@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from kvpoll.proof.claims.claim import Assumption, Claim, Move, Property, Situation
 from kvpoll.proof.claims.rooms import CONCRETE_STEPS
 from kvpoll.proof.steps import Step
-from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.spec.vocabulary import POLL_NAMES, POLL_NUMBERS
 from kvpoll.statemachine import agreement
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, WAITING, Report
 from kvpoll.statemachine.decisions import agrees_by_request_id
@@ -44,7 +44,6 @@ VERDICTS: Final = (
 )
 """A rank reports these, and only in this order; the pipeline's claim checks that."""
 
-POLL_NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
 
 Queue = tuple[tuple[str, int], ...]
 """Lists the requests of one rank in order, each with its poll."""

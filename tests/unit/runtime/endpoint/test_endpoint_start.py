@@ -40,7 +40,7 @@ from kvpoll.runtime import (
     Sizes,
 )
 from kvpoll.runtime.api.metrics import serve
-from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX
+from kvpoll.runtime.observability.metrics_server import METRICS
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
 
@@ -363,7 +363,7 @@ def test_damaged_requests_for_metrics_write_no_traceback(capfd: pytest.CaptureFi
         address = ("127.0.0.1", port)
         idle = [
             stack.enter_context(socket.create_connection(address, LIMIT_S))
-            for _ in range(CONNECTIONS_MAX + 1)
+            for _ in range(METRICS.connections + 1)
         ]
         until(lambda: sum(map(has_ended, idle)) == 1, "the one beyond the limit makes room")
     for damaged in (b"GET /metrics HTTP/1.0\r\n", b"\xff" * 70_000, b"GET"):
