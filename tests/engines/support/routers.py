@@ -11,7 +11,7 @@ DISAGGREGATION = {"sglang": "--pd-disaggregation", "vllm": "--vllm-pd-disaggrega
 ROUTED_LIMIT_S = 120
 
 BEHIND_SGLANG_ROUTER = {"SGLANG_TIMEOUT_KEEP_ALIVE": "60"}
-"""What docs/sglang.md sets on each server. Otherwise the router can lose a leg (sglang#20851)."""
+"""What docs/serve.md sets on each server. Otherwise the router can lose a leg (sglang#20851)."""
 
 
 class Router(Server):

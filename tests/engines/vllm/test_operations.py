@@ -127,7 +127,7 @@ def test_sigterm_to_prefill_loses_no_admitted_request(model: Path, tmp_path: Pat
     """With the guide's flag. Requests are in decode's queue, between the two servers, being
     computed, and queued.
     """
-    [guide] = [each for each in commands("vllm.md", "vllm serve", {}) if "kv_producer" in each[-1]]
+    [guide] = [each for each in commands("serve.md", "vllm serve", {}) if "kv_producer" in each[-1]]
     flag = guide[guide.index("--shutdown-timeout") :][:2]
     arguments = {
         "prefill": [*flag, "--max-num-batched-tokens", "64", "--max-num-seqs", "1"],

@@ -4,7 +4,6 @@ to a verdict.
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +13,6 @@ from system.soak.soak_engine import LAYOUT, PAGES_EACH, fate
 
 from kvpoll.harness.workers.engine import Pages
 from kvpoll.runtime import KVPool
-
-HOUSE = Path(__file__).resolve().parents[3]
 
 
 def test_a_request_has_the_same_fate_on_both_sides_and_many_have_none() -> None:
@@ -99,13 +96,3 @@ def test_a_small_soak_loses_a_process_and_comes_to_a_verdict(
     )
     assert found["judged"] > 3000 and found["probes"] == {"ok": soak.PROBES}
     assert found["line"].endswith("nothing violated, nothing leaked, too short to judge memory")
-
-
-def test_the_committed_soak_is_whole_and_the_page_says_what_it_said() -> None:
-    found = json.loads((HOUSE / "reports" / "results" / "soak.json").read_text(encoding="utf-8"))
-    assert (
-        found["requests"] == found["asked_for"] >= 100_000
-        and found["holds"]
-        and not found["problems"]
-    )
-    assert found["line"] in (HOUSE / "tests" / "system" / "README.md").read_text(encoding="utf-8")

@@ -92,6 +92,18 @@ def test_no_page_or_message_installs_kvpoll_from_a_package_index() -> None:
     assert [path for path in (*PAGES, *sources) if by_name.search(read(path))] == []
 
 
+def test_every_target_of_make_that_a_page_names_exists() -> None:
+    makefiles = [ROOT / "Makefile", *(ROOT / "tests").rglob("*.mk")]
+    targets = re.findall(r"^## ([\w-]+):", "\n".join(map(read, makefiles)), re.MULTILINE)
+    named_on = {
+        target: page.name
+        for page in PAGES
+        for target in re.findall(r"(?:`|^)make ([a-z][\w-]+)", read(page), re.MULTILINE)
+    }
+    assert len(named_on) > 40
+    assert {each: named_on[each] for each in named_on.keys() - {*targets, "help", "help-all"}} == {}
+
+
 def test_every_code_of_an_invariant_comes_with_its_name() -> None:
     assert (
         named("S1 fails (S10, L1).")

@@ -1,4 +1,4 @@
-"""docs/sglang.md as written. Part of ``make test-deployments``."""
+"""docs/serve.md as written. Part of ``make test-deployments``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
     servers = []
     for ports in pairs:
         for side, given in zip(
-            ("prefill", "decode"), commands("sglang.md", "sglang serve", ports), strict=True
+            ("prefill", "decode"), commands("serve.md", "sglang serve", ports), strict=True
         ):
             more = [
                 *CPU,
@@ -50,7 +50,7 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
                 )
             )
     first, second = (
-        commands("sglang.md", f"python -m {MODULES['sglang']}", ports)[0] for ports in pairs
+        commands("serve.md", f"python -m {MODULES['sglang']}", ports)[0] for ports in pairs
     )
     arguments = first + second[second.index("--prefill") : second.index("--port")]
     with running(ServerGroup(*servers)), running(Router("sglang", tmp_path, arguments)) as router:

@@ -1,4 +1,4 @@
-"""docs/vllm.md as written. Part of ``make test-deployments``."""
+"""docs/serve.md as written. Part of ``make test-deployments``."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
     ) as single:
         wanted = answers(single)
     pairs = [{port: free_port() for port in (30000, 8100, 8200, 8998)} for _ in range(2)]
-    given = [each for ports in pairs for each in commands("vllm.md", "vllm serve", ports)]
+    given = [each for ports in pairs for each in commands("serve.md", "vllm serve", ports)]
     servers = [
         Command(f"server{at}", tmp_path, serve_probed, ["--model", *each, *CPU])
         for at, each in enumerate(given)
     ]
-    first, second = (commands("vllm.md", "vllm-router", ports)[0] for ports in pairs)
+    first, second = (commands("serve.md", "vllm-router", ports)[0] for ports in pairs)
     arguments = first + second[second.index("--prefill") : second.index("--port")]
     with running(ServerGroup(*servers)), running(Router("vllm", tmp_path, arguments)) as router:
         assert answers(router) == wanted and all(wanted)
