@@ -39,14 +39,14 @@ CONTENTS: Final = {
     "testing.md": {
         "kvpoll.testing": """
             assert_holds InvariantViolated invariant UncheckedWarning PartialDefectWarning fuzz
-            replay TransportConformance BackendConformance BackendClasses NotConforming
+            replay compare TransportConformance BackendConformance BackendClasses NotConforming
         """,
         "kvpoll.testing.strategies": "topologies workloads faults scenarios",
     },
     "fuzzing.md": {
         "kvpoll.fuzzing.api": """
             configured vllm_connector Connector Cache Proxy Call Site Port Transfer OwnEngine
-            Server Memory EngineCluster
+            Server Memory EngineCluster Comparison Difference
         """
     },
 }

@@ -51,6 +51,10 @@ upstream: $(call on,sglang,0.5.10rc0 0.5.10 0.5.11 0.5.12 0.5.13,NEEDS)
 recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
 	@$(TOOL) tools.upstream.recall $(or $(ARGS),1000)
 
+## recall-against: compare both engines with reverted fixes, into reports/results/against.md (an hour; ARGS="vllm fix")
+recall-against: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
+	@$(TOOL) tools.upstream.against $(ARGS)
+
 ## confirm-race: show a race of SGLang that the fuzzer has found, with real threads
 confirm-race: $(call on,sglang,1.0.1,NEEDS)
 	@$(call on,sglang,1.0.1,IN_ENGINE) -m pytest tests/system/upstream/real_threads.py

@@ -23,6 +23,7 @@ from kvpoll.fuzzing.findings.finding import FORMATS
 from kvpoll.fuzzing.named import Named
 
 HUNKS_SHOWN: Final = 60
+NAMES_SHOWN: Final = 3
 DIFFERENCE_KEYS: Final = (
     "kind", "what", "before", "after", "case", "cases", "found_cpu_s", "is_shrunk",
 )  # fmt: skip
@@ -36,7 +37,9 @@ from kvpoll.testing import compare
 
 def test_{name}():
     case = Path(__file__).with_name({file!r})
-    assert compare({arguments}, case=case).differences == []
+    result = compare({arguments}, case=case)
+    assert result.differences == []
+    assert result.gaps == []
 '''
 
 
@@ -137,14 +140,20 @@ def _show_summary(result: Comparison, screen: Screen) -> None:
     elif not (result.gaps or result.interrupted):
         screen.say("no file that the target loads has changed, apart from comments and layout")
     if result.unloaded:
-        screen.say(
-            f"the target has not loaded {plural(len(result.unloaded), 'other changed file')}"
-        )
+        screen.say(f"changed, but not loaded by the target: {_some(result.unloaded)}")
+    if result.standing:
+        invariants = ", ".join(sorted({name.partition(",")[0] for name in result.standing}))
+        screen.say(f"left out, because both trees have them: violations of {invariants}")
     screen.say(_totals(result), "bold")
 
 
 def _places(result: Comparison, tree: int) -> str:
-    return ", ".join(dict.fromkeys(str(pair[tree].parent) for pair in result.packages.values()))
+    return _some([str(pair[tree]) for pair in result.packages.values()])
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_SHOWN:,} more" if names[NAMES_SHOWN:] else ""
+    return ", ".join(names[:NAMES_SHOWN]) + more
 
 
 def _label(labelled: LabelledHunk) -> str:

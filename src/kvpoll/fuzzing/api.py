@@ -254,7 +254,7 @@ def compare(
         given = given_of(named.flags, named.prefill_flags, named.decode_flags, named.fields)
         case = _configure(case if isinstance(case, Case) else read_case(Path(case)), case, given)
     limits = session.Limits(cases=cases) if cases else session.Limits(cpu_s=budget_s)
-    with session.started(named, Path(against), log, sweeps=case is None) as comparison:
+    with session.started(named, Path(against), log, only=case) as comparison:
         try:
             if case is None:
                 comparison.search(limits, progress or (lambda _: None))
@@ -270,7 +270,7 @@ def _named(backend: object, settings: Mapping[str, Any]) -> Named:
     """Return the arguments of ``compare`` as a command line would have them."""
     if not isinstance(backend, str | Mapping):
         raise BadInput(f'each tree has to import {backend!r} itself; name it as "MODULE:NAME"')
-    texts = {}
+    texts: dict[str, Any] = {}
     for name, value in {"backend": backend, **settings}.items():
         if name not in Named._fields:
             raise TypeError(f"compare() got an unexpected keyword argument {name!r}")

@@ -1,7 +1,7 @@
 """Everything that the fuzzer refuses or replaces in a deployment, and why.
 
-Any other deployment is started, and the engine's own checks decide. ``docs/fuzz-limits.md`` lists
-these tables, and a test keeps it equal to them.
+Any other deployment is started, and the engine's own checks decide. ``docs/fuzz-reference.md``
+lists these tables, and a test keeps it equal to them.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ class TestMyBackend(TestMyBackend, type(my_backend.built_in)):  # its make_manag
 
 @pytest.mark.engines
 def test_the_snippets_for_a_backend_run(tmp_path):
-    [suite] = snippets("docs/fuzz-own.md", "py")
+    [suite] = snippets("docs/fuzz-reference.md", "py")
     [recorder] = snippets("docs/traces.md")
     (tmp_path / "my_backend.py").write_text(SETUP + recorder, encoding="utf-8")
     (tmp_path / "test_mine.py").write_text(suite + OVERRIDE, encoding="utf-8")

@@ -13,13 +13,13 @@ from kvpoll.fuzzing.case import Case, Fault, Request, Setup
 from kvpoll.fuzzing.libraries import interface, mooncake, mooncake_store, mori, nixl
 from kvpoll.spec.source import BadInput
 
-LIMITS_PAGE = Path(__file__).parents[3] / "docs/fuzz-limits.md"
+LIMITS_PAGE = Path(__file__).parents[3] / "docs/fuzz-reference.md"
 GENERATED = "<!-- The rest is generated: REWRITE=1 pytest tests/unit/fuzzing/test_model.py -->\n"
 
 
 def table(heading, columns, rows):
     lines = [f"| {' | '.join(row)} |\n" for row in (columns, ["---"] * len(columns), *rows)]
-    return f"\n## {heading}\n\n{''.join(lines)}"
+    return f"\n### {heading}\n\n{''.join(lines)}"
 
 
 def test_the_manual_lists_what_is_refused_or_replaced():

@@ -23,7 +23,7 @@ NOT_SUITES = {
     "for developers": "lint format clean check-release",
     "demonstrations": "demo serve-vllm serve-sglang watch-vllm",
     "generators, whose output the tests compare": "docs figures matrix-sample",
-    "measurements, which neither pass nor fail": "bench recall upstream incidents day fuzz-gate check-recipes pair-gaps",
+    "measurements, which neither pass nor fail": "bench recall recall-against upstream incidents day fuzz-gate check-recipes pair-gaps",
 }
 """The targets of `make help-all` that need not run for a release."""
 

@@ -27,7 +27,7 @@ RUN_BY = {
     ("docs/fuzz.md", "py"): "tests/engines/vllm/fuzzing/test_snippet.py",
     ("docs/hooks.md", "python"): "tests/verification/test_hooks.py",
     ("docs/library.md", "python"): "tests/unit/sim/test_library.py",
-    ("docs/fuzz-own.md", "py"): "tests/integration/conformance/test_sglang_snippets.py",
+    ("docs/fuzz-reference.md", "py"): "tests/integration/conformance/test_sglang_snippets.py",
     ("docs/transports.md", "python"): HERE,
     ("docs/traces.md", "python"): "tests/integration/conformance/test_sglang_snippets.py",
     ("docs/verification.md", "python"): "tests/unit/proof/test_prove.py",

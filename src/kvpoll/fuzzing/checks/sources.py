@@ -28,6 +28,12 @@ _PYDANTIC_NOISE: Final = re.compile(r"^\d+ validation errors? for \w+\s+| \[type
 
 LINE_MAX: Final = 200
 
+aliases: Final[dict[str, str]] = {}
+"""The paths that places show for some files.
+
+A place has its file's folder, which differs between two trees for a module outside any package.
+"""
+
 Frames = Iterable[tuple[FrameType, int]]
 """Frames with their line numbers, the innermost first."""
 
@@ -57,7 +63,7 @@ def is_tested(file: str) -> bool:
 
 def place(file: str, line: int, function: str) -> str:
     """Format a source line as ``send (mooncake/conn.py:120)``."""
-    return f"{function} ({'/'.join(Path(file).parts[-2:])}:{line})"
+    return f"{function} ({'/'.join(Path(aliases.get(file, file)).parts[-2:])}:{line})"
 
 
 def without_line(text: str) -> str:

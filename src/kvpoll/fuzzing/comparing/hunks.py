@@ -11,15 +11,16 @@ import copy
 import difflib
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, Literal, NamedTuple
 
 from kvpoll.fuzzing.comparing.trees import Age
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
-BLOCKS: Final = ("body", "handlers", "orelse", "finalbody", "cases")
+BLOCKS: Final = frozenset({"body", "handlers", "orelse", "finalbody", "cases"})
 """The fields in which a compound statement has other statements."""
 
 _WORD: Final = re.compile(r"[A-Za-z_]\w*")
@@ -73,6 +74,7 @@ class Statement:
     * head: its node without the statements inside.
     * node: the statement that its probe precedes, in ``block``.
     * opens: that is its own first statement, as for a function or a clause.
+    * text: its source lines if it is simple, which are much quicker to compare than its nodes.
     """
 
     head: ast.AST
@@ -81,29 +83,35 @@ class Statement:
     block: list[ast.stmt]
     node: ast.stmt
     opens: bool = False
+    text: str = ""
 
     @property
     def depth(self) -> int:
         return self.parent.depth + 1 if self.parent else 0
 
-    @property
-    def key(self) -> tuple[int, str]:
-        return self.depth, ast.dump(self.head)
-
-    @property
+    @cached_property
     def names(self) -> set[str]:
         return set(_names_in(self.head))
 
+    def uses(self, names: set[str]) -> bool:
+        """Return whether it has one of these names."""
+        if self.text and not any(name in self.text for name in names):
+            return False
+        return not self.names.isdisjoint(names)
 
-class _Scope(NamedTuple):
-    """A function that is inside no other. text: its source."""
+
+@dataclass(eq=False)
+class _Scope:
+    """A function that is inside no other. text: its source. lines: those of its file."""
 
     node: Function
     parent: Statement | None
     text: str
+    lines: list[str]
 
+    @cached_property
     def statements(self) -> list[Statement]:
-        return list(_flattened([self.node], self.parent))
+        return _with_texts(_flattened([self.node], self.parent), self.lines)
 
 
 class _Source:
@@ -116,7 +124,7 @@ class _Source:
         self.outside: list[Statement] = []
         lines = text.split("\n")
         repeats = Counter[str]()  # A property's setter has the name of its getter.
-        for statement in _flattened(self.module.body, None, enters_functions=False):
+        for statement in _with_texts(_flattened(self.module.body, None, False), lines):
             node = statement.node
             if statement.opens or not isinstance(node, Function):
                 self.outside.append(statement)
@@ -126,7 +134,7 @@ class _Source:
             name = ".".join([*classes, node.name])
             first = min(each.lineno for each in (node, *node.decorator_list))
             source = "\n".join(lines[first - 1 : node.end_lineno])
-            self.functions[name, repeats[name]] = _Scope(node, statement.parent, source)
+            self.functions[name, repeats[name]] = _Scope(node, statement.parent, source, lines)
             repeats[name] += 1
 
 
@@ -144,7 +152,7 @@ class FileDiff:
         for key in {**new.functions, **old.functions}:
             was, now = old.functions.get(key), new.functions.get(key)
             if not (was and now and was.text == now.text):
-                statements = (scope.statements() if scope else [] for scope in (was, now))
+                statements = (scope.statements if scope else [] for scope in (was, now))
                 for before, after, earlier in _changes(*statements):
                     self._add_inside(key[0], before, after, earlier)
 
@@ -178,10 +186,11 @@ class FileDiff:
         for age, statements in zip(self._sources, (before, after), strict=True):
             defined = {name for statement in statements for name in _defined_by(statement.head)}
             for scope in self._sources[age].functions.values():
-                inside = scope.statements() if defined & set(_WORD.findall(scope.text)) else []
-                self._probe(age, [each for each in inside if each.names & defined], "use")
-                if isinstance(owner := scope.parent and scope.parent.head, ast.ClassDef):
-                    self._probe(age, scope.statements()[:1] if owner.name in defined else [], "use")
+                if any(name in scope.text for name in defined):
+                    self._probe(age, [s for s in scope.statements if s.uses(defined)], "use")
+                owner = scope.parent and scope.parent.head
+                if isinstance(owner, ast.ClassDef) and owner.name in defined:
+                    self._probe(age, scope.statements[:1], "use")
         is_import = all(isinstance(each.head, ast.Import | ast.ImportFrom) for each in after)
         self._add("", before, after, 0, is_local=is_import and not before)
 
@@ -221,8 +230,15 @@ def _changes(
     old: list[Statement], new: list[Statement]
 ) -> Iterator[tuple[list[Statement], list[Statement], list[Statement]]]:
     """Yield each hunk's old and new statements, and the new tree's statements before it."""
-    keys = ([each.key for each in side] for side in (old, new))
-    matcher = difflib.SequenceMatcher(None, *keys, autojunk=False)
+    if not (old and new):
+        yield from [(old, new, [])] if old or new else []
+        return
+    common = ({each.text for each in old} & {each.text for each in new}) - {""}
+    old_keys, new_keys = (
+        [(each.depth, each.text if each.text in common else ast.dump(each.head)) for each in side]
+        for side in (old, new)
+    )
+    matcher = difflib.SequenceMatcher(None, old_keys, new_keys, autojunk=False)
     for change, old_begin, old_end, begin, end in matcher.get_opcodes():
         if change != "equal":
             yield old[old_begin:old_end], new[begin:end], new[:begin]
@@ -240,6 +256,16 @@ def _ancestors(statement: Statement) -> Iterator[Statement]:
     while statement.parent:
         statement = statement.parent
         yield statement
+
+
+def _with_texts(statements: Iterable[Statement], lines: list[str]) -> list[Statement]:
+    listed = list(statements)
+    for statement in listed:
+        node = statement.node
+        if statement.head is node and not isinstance(node, Function):
+            text = "\n".join(lines[node.lineno - 1 : node.end_lineno])
+            statement.text = f"{node.col_offset}:{text}"  # A line may have several statements.
+    return listed
 
 
 def _flattened(
@@ -284,8 +310,9 @@ def _clauses_of(node: ast.stmt) -> Iterator[tuple[ast.AST, list[ast.stmt]]]:
 
 
 def _head_of(node: ast.AST) -> ast.AST:
-    head = copy.copy(node)
-    for field in set(BLOCKS).intersection(node._fields):
+    blocks = BLOCKS.intersection(node._fields)
+    head = copy.copy(node) if blocks else node
+    for field in blocks:
         setattr(head, field, [])
     return head
 
@@ -296,12 +323,11 @@ def _is_text(node: ast.stmt) -> bool:
 
 
 def _names_in(head: ast.AST) -> Iterator[str]:
+    """Yield the names of variables, attributes and parameters, and strings that could be one."""
     for node in ast.walk(head):
-        for field in ("id", "attr", "arg", "name", "asname"):
-            if isinstance(name := getattr(node, field, None), str):
-                yield name
-        if isinstance(node, ast.Constant) and str(node.value).isidentifier():
-            yield from [node.value] if isinstance(node.value, str) else []
+        for value in vars(node).values():
+            if type(value) is str and value.isidentifier():
+                yield value
 
 
 def _context_of(parent: Statement) -> set[str]:

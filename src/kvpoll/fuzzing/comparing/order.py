@@ -182,10 +182,10 @@ class Queue:
         np.maximum.at(promise, self._rows, by_feature[self._features])
         return promise
 
-    def _sum_by_case(self, by_feature: NDArray[np.generic]) -> Numbers:
+    def _sum_by_case(self, by_feature: Numbers | NDArray[np.bool_]) -> Numbers:
         return np.bincount(self._rows, by_feature[self._features], self.total).astype(float)
 
-    def _sum_by_feature(self, by_case: NDArray[np.generic]) -> Numbers:
+    def _sum_by_feature(self, by_case: Numbers | NDArray[np.bool_]) -> Numbers:
         return np.bincount(self._features, by_case[self._rows], len(self._columns)).astype(float)
 
 

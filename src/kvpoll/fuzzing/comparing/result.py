@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from kvpoll.fuzzing.case import Case, describe
-from kvpoll.fuzzing.comparing.differences import Change, Kind
+from kvpoll.fuzzing.comparing.differences import Kind
 from kvpoll.fuzzing.comparing.hunks import Hunk
 from kvpoll.fuzzing.comparing.trees import Pair
 from kvpoll.fuzzing.findings.finding import Finding
@@ -33,7 +33,8 @@ class Difference:
     * kind: "new" or "gone" for a violation, and otherwise "refused", "result", "cause", "wait" or
       "held". "renamed" is a violation that both trees have, under different names.
     * what: the same in every case that shows it.
-    * before, after: what the old and the new tree do in ``case``.
+    * before: what the old tree does in ``case``.
+    * after: what the new tree does.
     * cases: how many of the played cases show it.
     * found_cpu_s: the CPU time until the first of those, with both imports.
     * is_shrunk: False if the time ran out first.
@@ -52,11 +53,8 @@ class Difference:
 
     @property
     def title(self) -> str:
+        """Its kind and ``what``, in words."""
         return f"{TITLES[self.kind]}: {self.what}"
-
-    def show(self, case: Case, change: Change) -> None:
-        """Take another case as its example."""
-        self.case, self.before, self.after = case, change.before, change.after
 
     def __repr__(self) -> str:
         deployment, *steps = describe(self.case)
@@ -87,8 +85,9 @@ class Comparison:
 
     * packages: the compared ones that the target loads, with their places in both trees.
     * differences: the most important first.
+    * standing: the violations that both trees have shown in the same case.
     * unloaded: the changed files that the target never loaded.
-    * cases, total: how many were played, and how many there are.
+    * cases: how many were played, of ``total``.
     * gaps: why the cases that were played do not suffice for a verdict.
     """
 
@@ -97,6 +96,7 @@ class Comparison:
     packages: dict[str, Pair] = field(default_factory=dict)
     differences: list[Difference] = field(default_factory=list)
     hunks: list[LabelledHunk] = field(default_factory=list)
+    standing: list[str] = field(default_factory=list)
     unloaded: list[str] = field(default_factory=list)
     cases: int = 0
     total: int = 0

@@ -35,8 +35,12 @@ class Limits(NamedTuple):
 
 
 @contextlib.contextmanager
-def started(named: Named, folder: Path, log: Path | None, sweeps: bool) -> Iterator[Session]:
-    """Import both trees, each in a process of its own. Raises BadInput."""
+def started(named: Named, folder: Path, log: Path | None, only: Case | None) -> Iterator[Session]:
+    """Import both trees, each in a process of its own, and end them later.
+
+    only: a case to replay. Raises BadInput.
+    """
+    sweeps = only is None or _hold_of(only) is not None  # The sweeps list each tree's holds.
     began_s = time.process_time()
     trees = trees_of(folder, named.file, has_own_module=bool(named.where))
     with (
@@ -54,7 +58,7 @@ class Session:
 
     def __init__(self, trees: Trees, old: Side, new: Side, began_s: float) -> None:
         self._trees, self._old, self._new, self._began_s = trees, old, new, began_s
-        was, now = old.ready(), new.ready()
+        was, now = old.ready, new.ready
         loaded = {name: trees.packages[name] for name in sorted({*was.packages, *now.packages})}
         if all(package.old == package.new for package in loaded.values()):
             problem = "is the tested code itself" if loaded else "has nothing that the target loads"
@@ -68,6 +72,8 @@ class Session:
         self._new_cases = set(now.sweep)
         self._found: dict[tuple[Kind, str], Difference] = {}
         self._has_loaded = False
+        # While every case reaches the change, both trees play at the same time.
+        self._needs_both = True
 
     @property
     def cpu_s(self) -> float:
@@ -107,10 +113,9 @@ class Session:
         old, new = self._old.play(case), self._new.play(case)
         if old.refusal and new.refusal:
             raise new.refusal
-        self._reach.note(old.marks)
-        self._play(case, is_forced=True)
+        self._play(case)
         self.result.total = 1
-        for kind in sorted(new.unfired & old.unfired):
+        for kind in sorted(new.unfired):
             self.result.gaps.append(
                 f"your fault never fired: {kind}; it needs a call that this code makes"
             )
@@ -126,7 +131,7 @@ class Session:
             # One mistake often shows in several ways, which then share a case.
             for case in smallest:
                 if change := self._changes(case).get(key):
-                    difference.show(case, change)
+                    _show_in(difference, case, change)
                     difference.is_shrunk = True
                     break
             else:
@@ -147,19 +152,25 @@ class Session:
         result.cpu_s = self.cpu_s
         return result
 
-    def _play(self, case: Case, is_forced: bool = False) -> list[Seen]:
+    def _play(self, case: Case) -> list[Seen]:
         """Play a case, and enter its differences. Returns its runs."""
         result = self.result
         result.cases += 1
+        if self._needs_both:
+            self._old.begin(case)
         new = self._new.play(case)
         self._reach.note(new.marks)
         self._has_loaded |= new.has_loaded
         # The verdict never depends on this shortcut: a run without a violation has no new one.
         may_differ = self._reach.may_differ(new.marks)
-        if not (may_differ or is_forced or new.violations or new.refusal):
+        was_begun, self._needs_both = self._needs_both, self._needs_both and may_differ
+        if not (may_differ or was_begun or new.violations or new.refusal):
             return [new]
         old = self._old.play(case)
         self._reach.note(old.marks)
+        were = shown_in(old.violations)
+        both = [name_of(shown) for key, shown in shown_in(new.violations).items() if key in were]
+        result.standing = list(dict.fromkeys([*result.standing, *both]))
         for key, change in self._changes(case).items():
             if key in self._found:
                 self._found[key].cases += 1
@@ -216,7 +227,7 @@ class Session:
                     return False
             change = self._changes(case).get(key)
             if change:
-                difference.show(case, change)
+                _show_in(difference, case, change)
             return change is not None
 
         shrink(difference.case, differs)
@@ -229,6 +240,10 @@ class Session:
         side = self._old if is_old else self._new
         difference.finding = finding = side.finding(difference.case)
         finding.is_shrunk = difference.is_shrunk
+
+
+def _show_in(difference: Difference, case: Case, change: Change) -> None:
+    difference.case, difference.before, difference.after = case, change.before, change.after
 
 
 def _hold_of(case: Case) -> Fault | None:

@@ -7,6 +7,7 @@ because both trees need one hash seed. Requests and answers are pickled on its s
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import pickle
 import signal
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from kvpoll.fuzzing.case import ARMED_FAULTS, Case, Fault, deployment
+from kvpoll.fuzzing.checks import sources
 from kvpoll.fuzzing.comparing import probes
 from kvpoll.fuzzing.comparing.hunks import Hunk, Mark
 from kvpoll.fuzzing.comparing.trees import Age, Finder, Trees
@@ -94,6 +96,7 @@ class Side:
         self.cpu_s = 0.0
         self._order = order
         self._seen: dict[Case, Seen] = {}
+        self._begun: Case | None = None
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         if not environment.get("PYTHONHASHSEED", "").isdigit():
             environment["PYTHONHASHSEED"] = "0"
@@ -106,15 +109,22 @@ class Side:
         )
         self._send(order)
 
+    @functools.cached_property
     def ready(self) -> Ready:
-        """Wait for the import. Raises BadInput."""
+        """The first answer, which waits for the import. Raises BadInput."""
         ready: Ready = self._receive()
         return ready
+
+    def begin(self, case: Case) -> None:
+        """Start a case without waiting for it. The next call must be ``play`` with this case."""
+        if case not in self._seen and case != self._begun:
+            self._begun = case
+            self._send(("play", case))
 
     def play(self, case: Case) -> Seen:
         """Return a run of a case. It is played only once."""
         if case not in self._seen:
-            self._send(("play", case))
+            self.begin(case)
             self._seen[case] = self._receive()
         return self._seen[case]
 
@@ -195,6 +205,7 @@ class _TreePlayer:
         if age == "old":
             # An engine reads its version from the metadata beside its package.
             sys.path[:0] = {str(pair.old.parent): None for pair in trees.packages.values()}
+            sources.aliases.update((str(old), str(new)) for old, new in trees.packages.values())
         probes.install(trees, age)
         driver = driver_of(named.load(trees.module_of(named.file) if named.file else ""))
         if not issubclass(driver, EngineCluster):

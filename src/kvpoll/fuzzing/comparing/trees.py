@@ -92,11 +92,12 @@ def trees_of(folder: Path, own_file: Path | None = None, has_own_module: bool = 
             f"--against {folder}: it has no package that this environment imports; give the folder "
             "that contains vllm/, sglang/ or your connector, or the root of its checkout"
         )
-    for package in list(packages.values()):
-        # A module that the change has added. The neighbours of an installed one are other projects.
-        if package.new.suffix == ".py" and not package.new.parent.name.endswith("-packages"):
-            for file in package.new.parent.glob("*.py"):
-                packages.setdefault(file.stem, Pair(old=package.old.parent / file.name, new=file))
+    for old, new in {Pair(pair.old.parent, pair.new.parent) for pair in packages.values()}:
+        # What the change has added. The neighbours of an installed package are other projects.
+        for name, path in () if new.name.endswith("-packages") else _modules_at(new):
+            is_added = name not in packages and _imported_as(name, first) == path
+            if is_added and path.suffix == ".py":
+                packages[name] = Pair(old=old / path.name, new=path)
     changed = dict(file for package in packages.values() for file in _changed_in(package))
     return Trees(folder=folder, packages=packages, changed=changed)
 
@@ -131,6 +132,8 @@ def _imported_as(name: str, first: list[Path]) -> Path | None:
 
 
 def _changed_in(package: Pair) -> Iterator[tuple[str, Pair]]:
+    if package.old == package.new:
+        return
     for inner in sorted({*_files_in(package.old), *_files_in(package.new)}):
         file = Pair(old=package.old / inner, new=package.new / inner)
         if not (all(map(Path.is_file, file)) and _have_same_contents(file)):

@@ -32,7 +32,9 @@ from kvpoll.spec.vocabulary import Incarnation
 
 def cannot_run(name: str, lacks: str) -> BadInput:
     """The error for a connector or backend that would only give false findings."""
-    return BadInput(f"the fuzzer cannot run {name}, because it lacks {lacks}; see docs/fuzz-own.md")
+    return BadInput(
+        f"the fuzzer cannot run {name}, because it lacks {lacks}; see docs/fuzz-reference.md"
+    )
 
 
 class Job(NamedTuple):

@@ -120,7 +120,7 @@ class Worker:
             raise BadInput(
                 "no KV was transferred: decode computed a plain request's prompt itself; read its "
                 "output with --log FILE. A cache, or a connector with a proxy of its own, "
-                "must be declared: see docs/fuzz-own.md"
+                "must be declared: see docs/fuzz-reference.md"
             )
 
     def _explore(self, cases: list[Case]) -> Iterator[Played | Refused]:

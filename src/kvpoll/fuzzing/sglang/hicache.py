@@ -8,7 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Sequence
+import hashlib
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from types import ModuleType
+from unittest import mock
 
 from kvpoll.fuzzing.libraries.device import current_stream
 from kvpoll.fuzzing.sglang import host
@@ -97,8 +103,35 @@ def load_native_hash() -> None:
     """Load the extension that hashes pages for a storage tier. SGLang may have to compile it."""
     if load := host.find("mem_cache.cpp_utils.native_hash:_load_native_hash_module"):
         # If the build fails, the engine that needs it reports why.
-        with contextlib.suppress(RuntimeError):
+        with contextlib.suppress(RuntimeError, OSError), _built_once(sys.modules[load.__module__]):
             load()
+
+
+@contextlib.contextmanager
+def _built_once(module: ModuleType) -> Iterator[None]:
+    """Let a module build its extension in a folder that is named after the C++ source.
+
+    torch has one folder for all source trees, and compiles again whenever the path differs. Two
+    trees that are compared would each do that at every start, and overwrite each other's library.
+    """
+    from torch.utils.cpp_extension import get_default_build_root
+
+    own = Path(str(module.__file__))
+    sources = {path.name: path.read_bytes() for path in sorted(own.parent.glob("*.[ch]*"))}
+    digest = hashlib.sha256(repr(sources).encode()).hexdigest()[:16]
+    root = os.environ.get("TORCH_EXTENSIONS_DIR") or get_default_build_root()
+    folder = Path(root, f"kvpoll-{sys.implementation.cache_tag}-{digest}")
+    folder.mkdir(parents=True, exist_ok=True)
+    for name, text in sources.items():
+        if not (folder / name).exists():
+            partial = folder / f"{name}.{os.getpid()}"
+            partial.write_bytes(text)
+            partial.replace(folder / name)
+    with (
+        mock.patch.object(module, "__file__", str(folder / own.name)),
+        mock.patch.dict(os.environ, TORCH_EXTENSIONS_DIR=str(folder)),
+    ):
+        yield
 
 
 def install() -> None:

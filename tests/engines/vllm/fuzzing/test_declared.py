@@ -184,7 +184,7 @@ def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
 
 
 def test_every_registered_connector_runs_or_is_refused_with_the_reason_in_the_manual():
-    page = (ROOT / "docs" / "fuzz-limits.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "fuzz-reference.md").read_text(encoding="utf-8")
     for name in KVConnectorFactory._registry:
         (row,) = (
             line
