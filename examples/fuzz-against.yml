@@ -16,7 +16,7 @@ jobs:
       matrix:
         target: [mooncake, nixl]
     env:
-      KVPOLL_URL: ${{ vars.KVPOLL_URL }}  # the git URL of kvpoll, which is on no package index
+      GIT_URL_OF_KVPOLL: ${{ vars.GIT_URL_OF_KVPOLL }}  # the git URL of kvpoll, which is on no package index
       TARGET: ${{ matrix.target }}
       BUDGET: 600  # CPU seconds
     steps:
@@ -28,7 +28,7 @@ jobs:
           python-version: "3.13"  # the newest that SGLang runs on
       - name: Install
         run: |
-          git clone --depth 1 "$KVPOLL_URL" "$RUNNER_TEMP/kvpoll"
+          git clone --depth 1 "$GIT_URL_OF_KVPOLL" "$RUNNER_TEMP/kvpoll"
           python -m venv "$RUNNER_TEMP/venv"
           "$RUNNER_TEMP/venv/bin/pip" install --no-compile torch==2.13.0 meteorjson blake3 \
             -r "$RUNNER_TEMP/kvpoll/tests/engines/sglang/requirements.txt" "$RUNNER_TEMP/kvpoll[sim,testing]"
