@@ -57,6 +57,12 @@ class Play:
         self.suspended.remove(rank)
         rank.resume(self.t)
 
+    def exit(self, rank):
+        rank.at(self.t).stopped()
+        rank.files.write(rank.events.take())
+        self.suspended.add(rank)
+        yield 0
+
     def report(self, until_t, look_s=1.0):
         """Play all, and return the report. Following must have given the same counts and causes."""
         followed = Recordings([str(self.story.folder)])

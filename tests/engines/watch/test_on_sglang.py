@@ -16,6 +16,7 @@ import sglang
 from engines.sglang.support.legs import ADMIN_KEY, administer
 from engines.support.asking import alone, answered
 from engines.watch.watching import (
+    after_shutdown,
     ended_outages,
     failures,
     followed,
@@ -24,6 +25,7 @@ from engines.watch.watching import (
     restart,
     restart_in_turn,
     slowed,
+    suspended,
     switched_on,
     traffic,
     under,
@@ -393,6 +395,14 @@ def test_what_only_looks_like_a_hang_is_no_outage(shared, fault, patience_s):
     assert (report["outages"], report["slow"]) == ([], [])
 
 
+@pytest.mark.parametrize("side", BOTH)
+def test_a_suspended_server_is_an_outage_before_it_resumes(shared, side):
+    during = {}
+    report = under(shared, suspended(shared, side, during), 5)
+    assert outage_causes(during) == [f"{side}-stopped"]
+    assert report["verdict"] == "breaks"
+
+
 def test_slow_transfers_are_named_with_their_time_and_size(shared):
     since = datetime.now()
     for number in range(6):
@@ -406,6 +416,12 @@ def test_slow_transfers_are_named_with_their_time_and_size(shared):
     assert (slow["count"], slow["ongoing"], report["verdict"]) == (8, True, "holds")
     assert pair["transfer_s"]["median"] > 0.3
     assert pair["size_bytes"]["median"] > 0
+
+
+def test_a_prefill_that_was_shut_down_gives_no_alarm(shared):
+    """This is the last use of the pair."""
+    report = after_shutdown(shared, "prefill")
+    assert (report["verdict"], report["silent"]) == ("holds", [])
 
 
 @pytest.mark.ci

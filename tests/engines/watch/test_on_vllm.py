@@ -16,6 +16,7 @@ from engines.watch.stock_vllm import StockPair
 import vllm
 from engines.support.asking import alone
 from engines.watch.watching import (
+    after_shutdown,
     ended_outages,
     failures,
     followed,
@@ -23,6 +24,7 @@ from engines.watch.watching import (
     loads_the_watcher,
     restart_in_turn,
     slowed,
+    suspended,
     switched_on,
     traffic,
     under,
@@ -204,7 +206,7 @@ def test_a_killed_prefill_is_named(model, tmp_path):
         time.sleep(8)
         report = validated(pair.recordings)
         assert [silence["node"] for silence in report["silent"]] == ["P0"]
-        assert (report["verdict"], failures(report)) == ("holds", {"prefill-stopped": 1})
+        assert (report["outages"], failures(report)) == ([], {"prefill-stopped": 1})
 
 
 def test_a_proxy_that_drops_the_parameters_and_an_unreachable_prefill_are_named(model, tmp_path):
@@ -269,6 +271,15 @@ def test_what_only_looks_like_a_hang_is_no_outage(shared, fault, patience_s):
     assert (report["outages"], report["slow"]) == ([], [])
 
 
+@pytest.mark.parametrize(("side", "causes"), [("prefill", []), ("decode", ["decode-stopped"])])
+def test_a_suspended_server_does_not_pass(shared, side, causes):
+    during = {}
+    report = under(shared, suspended(shared, side, during), 5)
+    assert [outage["cause"] for outage in during["outages"]] == causes
+    assert any("it may hang" in text for text in during["missing"]) or causes
+    assert report["verdict"] == ("breaks" if causes else "inconclusive")
+
+
 def test_slow_transfers_are_named_with_their_time_and_size(shared):
     since = datetime.now()
     for number in range(6):
@@ -291,7 +302,7 @@ def test_slow_transfers_are_named_with_their_time_and_size(shared):
         ({}, {"prompt_logprobs": 0}, "prompt-logprobs"),
     ],
 )
-def test_a_decode_that_computes_the_prompts_again_has_an_outage(shared, changed, more, cause):
+def test_computing_prompts_again_is_an_outage_unless_they_ask_for_it(shared, changed, more, cause):
     since = datetime.now()
     for number in range(5):
         tokens = prompt(100, f"{cause}{number}")
@@ -299,7 +310,14 @@ def test_a_decode_that_computes_the_prompts_again_has_an_outage(shared, changed,
         asyncio.run(shared.decode.complete(tokens, 2, params, **more))
     report = validated(shared.recordings, since)
     assert (report["requests"]["recomputed"], report["requests"]["cached"]) == (5, 0)
-    assert [outage["cause"] for outage in report["outages"]] == [cause]
+    assert failures(report) == {cause: 5}
+    assert [outage["cause"] for outage in report["outages"]] == ([] if more else [cause])
+
+
+def test_a_prefill_that_was_shut_down_gives_no_alarm(shared):
+    """This is the last use of the pair."""
+    report = after_shutdown(shared, "prefill")
+    assert (report["verdict"], report["silent"]) == ("holds", [])
 
 
 @pytest.mark.ci

@@ -110,6 +110,30 @@ def slowed(server, step_s):
         server.slow_down(0)
 
 
+@contextlib.contextmanager
+def suspended(pair, side, during):
+    """Suspend all processes of a server. during: gets the report from before it resumes."""
+    since = datetime.now()
+    getattr(pair, side).signal(signal.SIGSTOP)
+    try:
+        yield
+        during.update(validated(pair.recordings, since))
+        print(during["verdict"], during["requests"], during["outages"], during["missing"])
+    finally:
+        getattr(pair, side).signal(signal.SIGCONT)
+        time.sleep(2 * FLUSH_S)
+
+
+def after_shutdown(pair, side):
+    """Return the report on a pair that has served, and of which a server was shut down long ago."""
+    since = datetime.now()
+    asyncio.run(pair.answer(prompt(40, since.isoformat()), 2))
+    os.kill(getattr(pair, side).pid, signal.SIGTERM)
+    until(getattr(pair, side).has_ended, limit_s=120)
+    time.sleep(STALL_S)
+    return validated(pair.recordings, since)
+
+
 def restart(pair, side, may_start=lambda: True):
     validated(pair.recordings)
     former = getattr(pair, side)

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from support.played import SglangPlay, VllmPlay
-from support.recordings import Recorded, VllmStory, checked
+from support.recordings import STARTED, Recorded, VllmStory, checked
 
 from kvpoll.engines.watch import recording
 from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
@@ -150,13 +150,89 @@ def test_two_stuck_reads_that_keep_all_blocks_are_an_outage(tmp_path):
 
 
 @pytest.mark.parametrize("seconds", [40, 1e9])
-def test_a_silent_prefill_has_had_an_outage_only_if_it_comes_back(seconds, tmp_path):
-    play = warmed(SglangPlay, tmp_path)
+@pytest.mark.parametrize("look_s", [1.0, 9.0])
+@pytest.mark.parametrize("has_served", [True, False])
+def test_a_suspended_prefill_of_sglang_is_an_outage(has_served, look_s, seconds, tmp_path):
+    play = warmed(SglangPlay, tmp_path) if has_served else SglangPlay(tmp_path)
     play.add(4.0, play.suspend(play.prefill, seconds))
     play.requests(5.0, 5.0, 6, play.request, "admission", 5)
-    report = play.report(55)
+    play.requests(50.0, 1.0, seconds == 40, play.request)
+    report = play.report(55, look_s)
     assert report.requests["failed"] == 6
-    assert outages(report) == ([("prefill-stopped", 6, True)] if seconds == 40 else [])
+    assert outages(report) == [("prefill-stopped", 6, seconds != 40)]
+    assert play.alerts == {"prefill-stopped"}
+
+
+def test_the_outage_of_a_silent_prefill_ends_when_no_request_waits_for_it(tmp_path):
+    play = warmed(SglangPlay, tmp_path)
+    play.add(4.0, play.suspend(play.prefill, 1e9))
+    play.requests(5.0, 5.0, 6, play.request, "admission", 5)
+    assert outages(play.report(70)) == [("prefill-stopped", 6, False)]
+
+
+@pytest.mark.parametrize("seconds", [30, 1e9])
+def test_a_suspended_prefill_of_vllm_leaves_no_verdict_and_raises_an_alert(seconds, tmp_path):
+    play = warmed(VllmPlay, tmp_path)
+    play.add(4.0, play.suspend(play.prefill, seconds))
+    report = play.report(45)
+    assert (report.verdict, [hole.kind for hole in report.holes]) == ("inconclusive", ["suspended"])
+    assert len(play.samples("hole_age_seconds")) == 1
+    assert len(play.samples("silent_rank_request_age_seconds")) == (seconds > 30)
+
+
+@pytest.mark.parametrize("is_replaced", [True, False])
+def test_the_hole_of_a_silent_prefill_lasts_until_a_new_one_starts(is_replaced, tmp_path):
+    play = warmed(VllmPlay, tmp_path)
+    play.add(4.0, play.suspend(play.prefill, 1e9))
+    play.report(60)
+    if is_replaced:
+        Recorded(tmp_path, "prefill", VllmEvents("new"), began_t=30.0, pulls=True).at(60)
+    assert len(checked(tmp_path).holes) == 1
+    assert len(checked(tmp_path, since=STARTED + 40).holes) == (not is_replaced)
+
+
+def waits_for_decode(play, count):
+    def lease(number):
+        play.prefill.at(play.t).leased(f"r{number}")
+        yield 30
+        play.prefill.at(play.t).lease_ended(f"r{number}", has_expired=True)
+
+    scene = (lease,) if isinstance(play, VllmPlay) else (play.one_sided, play.prefill, 5)
+    play.requests(5.0, 5.0, count, *scene)
+
+
+@BOTH
+def test_a_suspended_decode_is_an_outage(kind, tmp_path):
+    play = warmed(kind, tmp_path)
+    play.add(4.0, play.suspend(play.decode, 1e9))
+    waits_for_decode(play, 6)
+    assert outages(play.report(45)) == [("decode-stopped", 6, True)]
+
+
+def test_a_suspended_decode_beside_one_that_serves_leaves_no_verdict(tmp_path):
+    play = warmed(VllmPlay, tmp_path)
+    play.story.decodes.append(Recorded(tmp_path, "decode", VllmEvents("other"), pulls=True))
+    play.ranks.append(play.story.decodes[-1])
+    play.requests(2.0, 2.0, 20, play.request, decode=len(play.story.decodes) - 1)
+    play.add(4.0, play.suspend(play.decode, 1e9))
+    waits_for_decode(play, 6)
+    assert [hole.kind for hole in play.report(45).holes] == ["suspended"]
+
+
+@BOTH
+@pytest.mark.parametrize("case", ["idle", "exit", "short", "both killed", "decode killed"])
+def test_a_pair_that_is_idle_or_has_stopped_gives_no_alarm(kind, case, tmp_path):
+    play = warmed(kind, tmp_path)
+    scenes = {
+        "idle": [],
+        "exit": [play.exit(play.prefill)],
+        "short": [play.suspend(play.prefill, 15)],
+        "both killed": [play.suspend(rank, 1e9) for rank in play.ranks],
+        "decode killed": [play.suspend(play.decode, 1e9)],
+    }
+    for scene in scenes[case]:
+        play.add(4.0, scene)
+    assert play.report(9 if case == "both killed" else 60).verdict == "holds"
 
 
 @BOTH
@@ -249,7 +325,8 @@ def test_requests_that_prefill_takes_in_after_a_pause_count_once(is_suspended, l
     ("recorded", "cause", "is_outage"),
     [
         (recording.LOAD_NOT_ASKED, "load-not-asked", True),
-        (recording.PROMPT_LOGPROBS, "prompt-logprobs", True),
+        (recording.PROMPT_LOGPROBS, "prompt-logprobs", False),
+        (recording.NOT_LOADABLE, "not-loadable", False),
         (recording.READ_FAILED, "transfer-failed", True),
         (recording.BELOW_THRESHOLD, "below-threshold", False),
         (recording.OTHER_CONNECTOR, "other-connector", False),

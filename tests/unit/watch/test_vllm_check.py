@@ -209,7 +209,8 @@ def test_two_prompts_in_one_lease_are_both_wrong():
         (0, 0, 1200, {"is_asked": False}, recording.LOAD_NOT_ASKED),
         (800, 0, 400, {"is_asked": False}, recording.LOAD_NOT_ASKED),
         (0, 0, 10, {"is_asked": False}, recording.LOAD_NOT_ASKED),
-        (0, 0, 1200, {"prompt_logprobs": 0}, recording.PROMPT_LOGPROBS),
+        (0, 0, 1200, {"skips": True}, recording.PROMPT_LOGPROBS),
+        (0, 0, 1200, {"tokens": None}, recording.NOT_LOADABLE),
         (0, 0, 63, {}, recording.BELOW_THRESHOLD),
         (0, 0, 1200, {"leased": 63}, recording.BELOW_THRESHOLD),
         (0, 0, 64, {}, recording.LOAD_SKIPPED),
@@ -227,9 +228,8 @@ def test_a_request_without_a_read_needed_no_kv_only_if_decode_had_it(
             "do_remote_prefill": more.get("is_asked", True),
         },
         abort_immediately=False,
-        sampling_params=Record(
-            skip_reading_prefix_cache=False, prompt_logprobs=more.get("prompt_logprobs")
-        ),
+        skip_reading_external_kv=more.get("skips", False),
+        prompt_token_ids=more.get("tokens", [1]),
         prefill_stats=Record(
             num_cached_tokens=cached,
             num_external_cached_tokens=supplied,

@@ -243,6 +243,13 @@ PATCHES: Final = Patches(
         process=Process.SCHEDULER,
     ),
     Patch(
+        ("CoreEngineProcManager.shutdown",),
+        when="KVPOLL_WATCH",
+        why="Records that an engine was shut down, so that its silence is not taken for a hang.",
+        upstream="Time for an engine to exit before it is killed",
+        process=Process.LAUNCHER,
+    ),
+    Patch(
         ("KVConnectorProm.__init__",),
         when="KVPOLL_WATCH",
         why="Adds the watcher's counts to /metrics.",

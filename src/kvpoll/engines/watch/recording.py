@@ -68,6 +68,7 @@ LOAD_NOT_ASKED: Final = "load_not_asked"
 PROMPT_LOGPROBS: Final = "prompt_logprobs"
 BELOW_THRESHOLD: Final = "below_threshold"
 OTHER_CONNECTOR: Final = "other_connector"
+NOT_LOADABLE: Final = "not_loadable"
 LOAD_SKIPPED: Final = "load_skipped"
 """The values of ``Stepped.cause`` in vLLM. In SGLang it is the engine's own message.
 
@@ -80,6 +81,7 @@ RECOMPUTED: Final = (
     PROMPT_LOGPROBS,
     BELOW_THRESHOLD,
     OTHER_CONNECTOR,
+    NOT_LOADABLE,
     LOAD_SKIPPED,
 )
 """The causes for which decode has computed a prompt without trying to read its lease."""

@@ -29,13 +29,13 @@ PREFILL_ABORT: Final = "prefill-abort"
 PIPELINE_ABORT: Final = "pipeline-abort"
 NO_TOPOLOGY: Final = "no-topology"
 
-INTENDED: Final = ("below-threshold", "other-connector")
-"""Decode is set up to compute these prompts."""
+INTENDED: Final = ("below-threshold", "other-connector", "prompt-logprobs", "not-loadable")
+"""Decode is set up to compute these prompts, or vLLM does so by design."""
 
-NO_OUTAGE: Final = frozenset(
-    {PREFILL_STOPPED, DECODE_STOPPED, PREFILL_ABORT, PIPELINE_ABORT, *INTENDED}
-)
-"""These say nothing about a live pair."""
+STOPPED: Final = (PREFILL_STOPPED, DECODE_STOPPED)
+
+NO_OUTAGE: Final = frozenset({*STOPPED, PREFILL_ABORT, PIPELINE_ABORT, *INTENDED})
+"""These ends say nothing about a live pair. The wait before one may still be part of a hang."""
 
 OF_VLLM: Final = {
     recording.ABORTED: ABORTED,
@@ -46,7 +46,8 @@ OF_VLLM: Final = {
     recording.HANDSHAKE_FAILED: "handshake-failed",
     recording.READ_DECLINED: "expired-read-refused",
     recording.LOAD_NOT_ASKED: "load-not-asked",
-    recording.PROMPT_LOGPROBS: "prompt-logprobs",
+    recording.PROMPT_LOGPROBS: INTENDED[2],
+    recording.NOT_LOADABLE: INTENDED[3],
     recording.BELOW_THRESHOLD: INTENDED[0],
     recording.OTHER_CONNECTOR: INTENDED[1],
     recording.LOAD_SKIPPED: "load-skipped",
@@ -215,11 +216,22 @@ def stopped(ranks: Sequence[Rank], at: Moment) -> list[Rank]:
     return [rank for rank in ranks if rank is not at.rank and _has_stopped(rank, at)]
 
 
+def suspended(ranks: Sequence[Rank], at: Moment) -> list[Rank]:
+    """Return those of them that had not exited. Nothing tells a killed one from a suspended one."""
+    return [
+        rank
+        for rank in stopped(ranks, at)
+        if not rank.has_exited or rank.t > at.on(rank) + TOGETHER_S
+    ]
+
+
 def _has_stopped(rank: Rank, at: Moment) -> bool:
-    horizon_t = Moment(at.rank, min(at.t + GRACE_S, at.rank.t)).on(rank)
+    # Until a rank has had a request, only its wall clock relates it, however the files are read.
+    at_t = at.on(rank) if rank.request_ids else at.wall_s - rank.header.started
+    horizon_t = at_t + min(GRACE_S, at.rank.t - at.t)
     last_t = rank.t if rank.t <= horizon_t else rank.work.alive.last(horizon_t)
     is_silent = rank.has_exited or last_t < horizon_t - STOPPED_S
-    return is_silent and last_t < at.on(rank) + TOGETHER_S
+    return is_silent and last_t < at_t + TOGETHER_S
 
 
 def _has_successor(sides: Sides, gone: list[Rank]) -> bool:

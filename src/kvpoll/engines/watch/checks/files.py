@@ -152,6 +152,11 @@ class Source:
         """The size of what has not been read yet."""
         return max(0, sum(_size(path) for path, _ in self._files.values()) - self._offset)
 
+    @property
+    def is_deleted(self) -> bool:
+        """Whether its last file is gone."""
+        return not self._files[max(self._files)][0].exists()
+
     def preview(self) -> Iterator[Any]:
         """Yield at least the events by which clocks are related, and leave them unread."""
         for _, (path, _) in sorted(self._files.items()):

@@ -1,17 +1,20 @@
 """Finds the holes in the recordings: times and ranks about which they cannot give a verdict.
 
 A recording may begin late, because a rank deletes its oldest files, and it may end early, because
-its server was retired. Neither is a hole.
+its server was retired. Neither is a hole. But a rank that falls silent without an exit may hang,
+and then it does not record the requests that wait for it.
 """
 
 from __future__ import annotations
 
+import functools
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, Literal, NamedTuple
 
-from kvpoll.engines.watch.checks.ranks import Moment, Rank
+from kvpoll.engines.watch.checks.ranks import STALL_S, Moment, Rank
+from kvpoll.engines.watch.checks.stalls import REQUESTS
 
 COPY_S: Final = 10.0
 """The files of a live folder may have been copied this long after each other."""
@@ -20,7 +23,7 @@ COPY_S: Final = 10.0
 class Hole(NamedTuple):
     """rank: the one that it concerns. latest: when it last showed. text: has the remedy."""
 
-    kind: Literal["gap", "cut_short", "blind", "unrecorded"]
+    kind: Literal["gap", "cut_short", "blind", "unrecorded", "suspended"]
     rank: Rank
     latest: Moment
     text: str
@@ -34,6 +37,7 @@ def local_time(wall_s: float) -> str:
 def holes_in(ranks: Sequence[Rank], unmatched: Mapping[Rank, float]) -> list[Hole]:
     """Return the holes in the reported period. unmatched: as in ``Ledger``."""
     holes = [*_gaps(ranks), *_cut_short(ranks, unmatched), *_unrecorded(ranks), *_blind(ranks)]
+    holes += _suspended(ranks)
     return [hole for hole in holes if hole.latest.t >= hole.latest.rank.since_t]
 
 
@@ -98,6 +102,56 @@ def _possible_readers(read: Moment, prefill: Rank, ranks: Sequence[Rank]) -> lis
     if any(rank.source.is_rotated and read.on(rank) < rank.first_t + COPY_S for rank in related):
         return []
     return [rank for rank in related if not rank.has_exited and _is_after_end(read, read, rank)]
+
+
+def _suspended(ranks: Sequence[Rank]) -> Iterator[Hole]:
+    """Find the silences in which a hang could be missed. SGLang's decode records any of prefill."""
+    for rank in ranks:
+        if len(rank.unclaimed) >= REQUESTS:
+            latest = next(reversed(rank.unclaimed.values()))
+            text = (
+                f"{rank.name} was silent without an exit, while requests on {latest.rank.name} "
+                f"waited for a decode until {local_time(latest.wall_s)}; it may hang"
+            )
+        elif rank.header.pulls and rank.role != "decode" and (silence := _silence(rank, ranks)):
+            began_t, latest = silence
+            text = (
+                f"{rank.name} was silent from {local_time(Moment(rank, began_t).wall_s)} to "
+                f"{local_time(latest.wall_s)} without an exit; it may hang, and nothing records "
+                "the requests that wait for it"
+            )
+        else:
+            continue
+        if rank.is_recording or not rank.source.is_deleted:
+            rank.needed = _later(rank.needed, latest)
+            remedy = "resume or restart it, and give --since; if it is gone, delete its files"
+            yield Hole("suspended", rank, latest, f"{text}; {remedy}")
+
+
+def _silence(prefill: Rank, ranks: Sequence[Rank]) -> tuple[float, Moment] | None:
+    """Return the two ends of a prefill's latest long silence. A new prefill takes its place."""
+    if prefill.work.is_sampled and not prefill.is_recording and not prefill.has_exited:
+        # If no decode has outlived it, the whole deployment had stopped.
+        ends, starts = [], []
+        for other in ranks:
+            start = Moment(other, other.first_t)
+            if _time_on(prefill, start) <= prefill.t:
+                ends += [other.end] * (other.role != "prefill")
+            elif other.role != "decode" and other.first_t <= other.t:
+                starts.append(start)
+        time_of = functools.partial(_time_on, prefill)
+        latest = min([max(ends, key=time_of, default=prefill.end), *starts], key=time_of)
+        if time_of(latest) >= prefill.t + STALL_S:
+            return prefill.t, latest
+    return prefill.silence and (prefill.silence[0], Moment(prefill, prefill.silence[1]))
+
+
+def _time_on(rank: Rank, moment: Moment) -> float:
+    if rank in moment.rank.offsets:
+        return moment.on(rank)
+    if rank.related is moment.rank.related:
+        return moment.rank.origin + moment.t - rank.origin
+    return moment.wall_s - rank.header.started
 
 
 def _unrecorded(ranks: Sequence[Rank]) -> Iterator[Hole]:

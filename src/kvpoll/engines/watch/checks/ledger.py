@@ -88,11 +88,10 @@ class Due(NamedTuple):
 
 
 class Seen(NamedTuple):
-    """The end of a request, or with ``starved`` a wait. silent: as in ``Outcomes.wait``."""
+    """The end of a request, or with ``starved`` a wait."""
 
     outcome: Outcome
     starved: Starved | None = None
-    silent: Moment | None = None
 
 
 class Ledger:
@@ -213,6 +212,9 @@ class Ledger:
         if leg is not legs[0] or at.t > rank.t or not any(_waits(each, at) for each in legs):
             return []
         self._queue(rank, due.t + LOOK_S, request, leg)
+        if leg.role == "sender" and stalls.is_unclaimed(leg, at):
+            for decode in causes.suspended(rank.peers, at):
+                decode.unclaimed.remember(request.number, at)
         return self._starved(request, self._sides(request), at)
 
     def _starved(self, request: Request, sides: Sides, at: Moment) -> list[Seen]:
@@ -223,15 +225,12 @@ class Ledger:
             return []
         at = starved.until
         cause = causes.inferred(sides, at, starved.cause, self._bootstraps) or starved.cause
-        if cause == causes.DECODE_STOPPED:
-            return []
-        silent = None
-        if cause == causes.PREFILL_STOPPED:
-            gone = causes.stopped(sides.prefills, at)[0]
-            silent = Moment(gone, at.on(gone) + causes.TOGETHER_S)
+        needed = [*sides.prefills, *sides.decodes]
+        if cause in causes.STOPPED and causes.stopped(needed, at) != causes.suspended(needed, at):
+            return []  # A server that has exited is no live one.
         diagnosis = Diagnosis("abandoned", (request.decode or request.prefill)[0], cause)
         outcome = _outcome(request, diagnosis, sides.prefills[0], _first(sides.decodes))
-        return [Seen(outcome._replace(began=starved.began, ended=at), starved, silent)]
+        return [Seen(outcome._replace(began=starved.began, ended=at), starved)]
 
     @property
     def _bootstraps(self) -> list[Rank]:

@@ -38,9 +38,8 @@ ONE_SIDED_S: Final = 10.0
 SERVED_MAX: Final = 1024
 """A prefill remembers so many seconds in which it has served. That outlasts any usual timeout."""
 
-
-HELD_MAX: Final = 10_000
-"""So many waits for a silent prefill are kept, in case it was only suspended."""
+NEEDED_S: Final = 30.0
+"""The outage of a silent server goes on for this long after a request last waited for it."""
 
 
 class Timing(NamedTuple):
@@ -165,8 +164,10 @@ class Outage:
 
     @property
     def is_ongoing(self) -> bool:
-        """Whether the pair has not served since, and both servers still record."""
+        """Whether the pair has not served since, and both servers record or are waited for."""
         ranks = [rank for rank in (self.latest.prefill, self.latest.decode) if rank]
+        if self.latest.cause in causes.STOPPED and self.latest.ended.age_s < NEEDED_S:
+            return self.recovered is None
         return self.recovered is None and all(rank.is_recording for rank in ranks)
 
     def add(self, outcome: Outcome) -> None:
@@ -355,9 +356,6 @@ class Outcomes:
         self.outages: list[Outage] = []
         self._pairs: defaultdict[tuple[str, str], _Pair] = defaultdict(lambda: _Pair(self.outages))
         self._prefills: defaultdict[str, _Prefill] = defaultdict(lambda: _Prefill(self.outages))
-        self._held: defaultdict[Rank, deque[tuple[float, Outcome, Starved]]] = defaultdict(
-            lambda: deque(maxlen=HELD_MAX)
-        )
 
     @property
     def totals(self) -> dict[Result, int]:
@@ -392,24 +390,9 @@ class Outcomes:
         else:
             self._prefills[prefill.engine].add(outcome)
 
-    def wait(self, outcome: Outcome, starved: Starved, silent: Moment | None) -> None:
-        """Add a request that waits in vain.
-
-        silent: a moment at which a prefill rank that it needs had stopped recording. The wait then
-        counts only once that rank records again, since a dead server is no live one.
-        """
-        if silent is None:
-            self._pair_of(outcome).wait(outcome, starved)
-        else:
-            self._held[silent.rank].append((silent.t, outcome, starved))
-            self.add_held()
-
-    def add_held(self) -> None:
-        """Add the waits for ranks that have turned out to be alive."""
-        for rank, held in self._held.items():
-            while held and rank.t > held[0][0]:
-                _, outcome, starved = held.popleft()
-                self._pair_of(outcome).wait(outcome, starved)
+    def wait(self, outcome: Outcome, starved: Starved) -> None:
+        """Add a request that waits in vain."""
+        self._pair_of(outcome).wait(outcome, starved)
 
     def _pair_of(self, outcome: Outcome) -> _Pair:
         prefill, decode = (

@@ -115,12 +115,15 @@ class Rank:
     * offsets: by each rank with which it has exchanged an offer, how far that one's clock is ahead.
       These follow the clocks' drift, and do not depend on when the files are read.
     * silent_s: for how long it is known to have recorded nothing.
-    * behind_s: how much longer that is by the wall clocks of unrelated ranks. No verdict uses it.
+    * behind_s: how much longer that is by the wall clocks of unrelated ranks. No violation uses it.
     * paired: how many requests have got their KV here, and are in a peer's recording too.
     * seen: how often it has recorded a "success", a "write" and a "release".
     * addressed: by peer, when it last exchanged an offer.
     * heard: by peer, the first and the last time at which that was surely alive.
     * needed: when a peer last had a request for it, after its recording had stopped.
+    * unclaimed: by number, the latest requests that have waited on its prefills for any decode
+      while it was silent.
+    * silence: the two ends of the latest time of ``STALL_S`` or more without an event.
     * unregistered: the error with which it has given up registering, or "".
     * open: its requests that have not been cleared. request_ids: those of its recent requests.
     """
@@ -161,6 +164,8 @@ class Rank:
         self.addressed: Recent[str, float] = Recent(KEPT)
         self.heard: Recent[str, tuple[float, float]] = Recent(KEPT)
         self.needed: Moment | None = None
+        self.unclaimed: Recent[int, Moment] = Recent(KEPT)
+        self.silence: tuple[float, float] | None = None
         self.unregistered = ""
         self.open: Recent[Pair, Transfer] = Recent()
         self.writes: dict[int, Write] = {}
@@ -214,6 +219,8 @@ class Rank:
         """Read the events up to this time. Raises BadInput."""
         event = self._next
         while event is not None and event.t <= until_t:
+            if event.t >= self.t + STALL_S and self.work.is_sampled and not self._is_in_gap:
+                self.silence = (self.t, event.t)
             self.t = event.t
             if collect and not isinstance(event, recording.Record):
                 collect(self, event)
@@ -373,6 +380,8 @@ class Rank:
     def _mark(self, event: trace.Marked) -> None:
         if event.mark == recording.GAP:
             self.gaps += not self._is_in_gap
+            if self.silence and self.silence[1] == event.t:
+                self.silence = None  # It was running, and could not write.
             self.gap_t = event.t
             self._is_in_gap = True
             self.open.clear()

@@ -157,12 +157,11 @@ class Recordings:
         self._measure_silences()
         for rank in self.ranks:
             rank.holdings.check(rank.t - max(0.0, SETTLE_S - rank.silent_s))
-        self._outcomes.add_held()
         self._ledger.conclude(is_final=False)
 
     def _count(self, seen: Seen) -> None:
         if seen.starved:
-            self._outcomes.wait(seen.outcome, seen.starved, seen.silent)
+            self._outcomes.wait(seen.outcome, seen.starved)
         else:
             self._outcomes.add(seen.outcome)
             self._speeds.add(seen.outcome)
@@ -227,6 +226,7 @@ class Recordings:
         """Return what has been found so far."""
         ranks = self.ranks
         self._compare_wall_clocks()
+        holes = holes_in(ranks, self._ledger.unmatched)
         silences = silences_of(ranks)
         waits = waits_of(ranks, silences)
         current = [rank for rank in ranks if rank.t >= rank.since_t]
@@ -243,5 +243,5 @@ class Recordings:
             findings=self._findings.all,
             waits=waits,
             silences=[each for each in silences if each.rank in current or each.is_needed],
-            holes=holes_in(ranks, self._ledger.unmatched),
+            holes=holes,
         )

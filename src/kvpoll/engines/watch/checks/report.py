@@ -111,7 +111,8 @@ class Report:
         return []
 
     def _is_cut_short(self, side: str) -> bool:
-        return any(hole.kind == "cut_short" and hole.rank.role == side for hole in self.holes)
+        kinds = ("cut_short", "suspended")
+        return any(hole.kind in kinds and hole.rank.role == side for hole in self.holes)
 
     @property
     def incomplete(self) -> list[str]:

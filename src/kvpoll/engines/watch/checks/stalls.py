@@ -87,7 +87,7 @@ def starved(sides: Sides, at: Moment) -> Starved | None:
     began_t = max(waits_t, gap_t, alive_t, rank.since_t, _progress_t(blame.signs, at))
     if min(at.t, last_t) < max(began_t + IN_VAIN_S, blame.since_t + STUCK_S):
         return None
-    if blame.cause == DECODE_MISSED:
+    if blame.cause in (DECODE_MISSED, causes.DECODE_STOPPED):
         # Prefill also keeps a request whose client has left decode early, so its wait says little.
         if began_t > blame.since_t:
             return None
@@ -124,10 +124,18 @@ def _is_paused(ranks: Iterable[Rank], at: Moment) -> bool:
     return any(rank.work.paused.covers(at.on(rank)) for rank in ranks)
 
 
+def is_unclaimed(leg: Transfer, at: Moment) -> bool:
+    """Return whether a leg of prefill that no decode has recorded waits for one, at its moment."""
+    return (leg.offered_t <= at.t) == leg.rank.header.pulls
+
+
 def _of_prefill(leg: Transfer, at: Moment) -> Blame | None:
     """Explain the wait of a request that no decode has recorded."""
     assert leg.admitted is not None
     rank = at.rank
+    is_alone = len(causes.stopped(rank.peers, at)) == len(rank.peers)
+    if is_alone and is_unclaimed(leg, at) and causes.suspended(rank.peers, at):
+        return Blame(causes.DECODE_STOPPED, leg.offered_t if rank.header.pulls else leg.admitted.t)
     if rank.header.pulls:
         if leg.offered_t <= at.t:
             return None  # A lease that nobody reads expires.
@@ -135,7 +143,7 @@ def _of_prefill(leg: Transfer, at: Moment) -> Blame | None:
             return Blame(PREFILL_PAUSED, leg.admitted.t, _computing([rank]))
         # Its blocks may all be leased to requests that wait for a busy decode.
         return Blame(PREFILL_IDLE, leg.admitted.t, _computing([rank, *rank.peers]))
-    if leg.offered_t <= at.t or len(causes.stopped(rank.peers, at)) == len(rank.peers):
+    if leg.offered_t <= at.t or is_alone:
         return None
     signs = [(rank, rank.work.moved[ANYONE]), *_long_steps(rank.peers)]
     return Blame(DECODE_MISSED, leg.admitted.t, signs)

@@ -7,6 +7,7 @@ import errno
 import gzip
 import os
 import re
+import socket
 from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -15,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvpoll.engines.watch.recording import Header, Record
-from kvpoll.spec.trace import Event
+from kvpoll.spec.trace import Event, NodeStopped
 
 FILE_BYTES: Final = 16 << 20
 """A file ends with the batch that takes it past this size."""
@@ -25,6 +26,7 @@ KEPT_FILES: Final = 64
 """The limits of a rank's older files, with those from before its restarts."""
 
 COMPRESSION: Final = 4
+TAIL_BYTES: Final = 1 << 16
 
 _ENCODER: Final = msgspec.json.Encoder()
 
@@ -119,6 +121,31 @@ class Files:
             total_bytes += size
             if total_bytes > KEPT_BYTES or count > KEPT_FILES:
                 path.unlink(missing_ok=True)
+
+
+def record_exit(folder: Path, pid: int, wall_s: float) -> None:
+    """End the recording of a process of this host that was shut down at this time, and is gone.
+
+    Raises OSError.
+    """
+    own = []
+    for path in folder.glob("*.????????.[0-9]*.jsonl"):
+        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:
+            header = msgspec.json.decode(file.readline(TAIL_BYTES), type=Header)
+            if (header.host, header.pid) == (socket.gethostname(), pid):
+                own.append((header.started, header.number, header.node, path))
+    if not own:
+        return
+    # A restarted container repeats the pids of its predecessor.
+    _, _, node, path = max(own)
+    with path.open("r+b", buffering=0) as file, contextlib.suppress(ValueError, KeyError):
+        status = os.fstat(file.fileno())
+        file.seek(max(0, status.st_size - TAIL_BYTES))
+        *_, line, unfinished = file.read().split(b"\n")
+        last = msgspec.json.decode(line)
+        if not unfinished and last["event"] != NodeStopped.__name__:
+            stopped = NodeStopped(last["t"] + max(0.0, wall_s - status.st_mtime), node, 0)
+            _write_whole(file, _ENCODER.encode_lines([stopped]), status.st_size)
 
 
 def _write_whole(file: BinaryIO, data: bytes, size: int) -> None:

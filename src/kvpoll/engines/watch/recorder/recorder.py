@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import multiprocessing.util
 import os
 import re
 import secrets
@@ -81,6 +82,8 @@ class Recorder:
         if is_first_rank and header.untested_warning:
             self._log.warning("%s", header.untested_warning)
         atexit.register(self.close)
+        # A forked child of multiprocessing skips atexit.
+        multiprocessing.util.Finalize(None, self.close, exitpriority=0)
 
     def add(self, method: Note, *arguments: object, size_bytes: int = 0) -> None:
         """Queue a call of a method of the rank's ``Events``. Never waits."""

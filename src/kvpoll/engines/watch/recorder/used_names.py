@@ -95,6 +95,7 @@ VLLM: Final = Internals(
         EVERY_BACKEND: [
             Use(f"{_METRICS}:KVConnectorProm", "__init__"),
             Use("v1.core.sched.scheduler:Scheduler", "__init__"),
+            Use("v1.engine.utils:CoreEngineProcManager", "processes shutdown"),
         ],
         "nixl": [
             Use(
@@ -126,6 +127,7 @@ VLLM: Final = Internals(
             "update_state_after_alloc(self, request, blocks, num_external_tokens, *rest)",
         ],
         "v1.core.sched.scheduler.Scheduler": ["__init__(self, *rest)"],
+        "v1.engine.utils.CoreEngineProcManager": ["shutdown(self, *rest)"],
     },
 )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import time
@@ -13,9 +14,15 @@ from typing import Any, Final, NamedTuple
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.watch import recording
-from kvpoll.engines.watch.recorder import used_names, vllm_metrics
+from kvpoll.engines.watch.recorder import files, used_names, vllm_metrics
 from kvpoll.engines.watch.recorder.events import Sample
-from kvpoll.engines.watch.recorder.recorder import NotWatchable, Recorder, observing, setting_up
+from kvpoll.engines.watch.recorder.recorder import (
+    NotWatchable,
+    Recorder,
+    folder,
+    observing,
+    setting_up,
+)
 from kvpoll.engines.watch.recorder.vllm_blocks import Blocks, Filled, Unloaded
 from kvpoll.engines.watch.recorder.vllm_events import VllmEvents
 from kvpoll.spec.invariants.monitor import Recent
@@ -62,6 +69,21 @@ def install() -> None:
         metrics = import_module("vllm.distributed.kv_transfer.kv_connector.v1.metrics")
         PATCHES.around(metrics.KVConnectorProm, "KVConnectorProm.__init__", _create_metrics)
         PATCHES.around(scheduler_class, "Scheduler.__init__", _create_scheduler)
+        manager = import_module("vllm.v1.engine.utils").CoreEngineProcManager
+        PATCHES.around(manager, "CoreEngineProcManager.shutdown", _shut_down)
+
+
+def _shut_down(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
+    """Record the exit of the engines. By default vLLM kills them before they could do that."""
+    wall_s = time.time()
+    running = []
+    with contextlib.suppress(Exception):  # Without the record, the checker reports a silent rank.
+        running = [process.pid for process in args[0].processes if process.is_alive()]
+    result = original(*args, **kwargs)
+    for pid in running:
+        with contextlib.suppress(Exception):
+            files.record_exit(folder(), pid, wall_s)
+    return result
 
 
 def _create_metrics(original: Callable[..., object], /, *args: Any, **kwargs: Any) -> object:
@@ -284,13 +306,16 @@ class Watcher:
             return recording.NEEDED_NO_KV
         if supplied:
             return recording.OTHER_CONNECTOR
+        if releases.skips_loads(request):
+            return recording.PROMPT_LOGPROBS
         if not load.is_asked:
             return recording.LOAD_NOT_ASKED
-        params = request.sampling_params
-        if params and (params.skip_reading_prefix_cache or params.prompt_logprobs is not None):
-            return recording.PROMPT_LOGPROBS
         if computed < self._observed.kv_recompute_threshold:
             return recording.BELOW_THRESHOLD
+        # Some models load only whole blocks, and NixlConnector counts no prompt_embeds.
+        is_loadable = computed > self._scheduler.block_size and request.prompt_token_ids
+        if not is_loadable or getattr(self._scheduler, "aux_output_connector", None):
+            return recording.NOT_LOADABLE
         return recording.LOAD_SKIPPED
 
     def _forget(self, load: Load) -> None:
