@@ -38,6 +38,9 @@ NEUTRAL: Final = {"random": 0.0, "delay_s": 0.0, "late_s": 0.0, "factor": 1.0, "
 ONE_BY_ONE_MAX: Final = 8
 """The most requests or faults whose numbers are reduced singly. More is slow, and gains little."""
 
+FEW_FAULTS: Final = 2
+"""A single request takes dozens of runs for each fault, so with more faults it is tried last."""
+
 Tell = Callable[[str, int, Document], None]
 """Receives what is being tried, how many runs there have been, and the smallest failure so far."""
 
@@ -45,6 +48,7 @@ Tell = Callable[[str, int, Document], None]
 class _Failure(NamedTuple):
     violation: Violated
     unfired: set[str]
+    victim: Admitted | None
 
 
 class New(NamedTuple):
@@ -63,47 +67,60 @@ class Judge:
     * wanted: the invariant to preserve. None selects the first one violated, which must then stay
       the first.
     * new: the violation must be of this kind, and the baseline must not show it in the candidate.
+    * collect: receives the events of the original run.
     * document: the original run, as the data of a scenario file.
     * violation: the one in the latest failing run.
     * unfired: the ids of the faults that had no effect before that violation.
+    * victim: the request that it concerns, if it names one.
     """
 
-    def __init__(self, run: Run, wanted: str | None = None, new: New | None = None) -> None:
+    def __init__(
+        self,
+        run: Run,
+        wanted: str | None = None,
+        new: New | None = None,
+        collect: list[Any] | None = None,
+    ) -> None:
         self.protocol = run.protocol
         self.new = new
         self.profile = run.profile
         self.document = document_of(run)
         self._watched = run.protocol.invariants if wanted is None else (wanted,)
-        failure = self._run(self.document, self.profile, progress=run.progress)
+        failure = self._run(read(self.document, self.protocol), self.profile, collect, run.progress)
         if failure is None:
             what = f"{wanted} holds" if wanted else "every invariant holds"
             raise BadInput(
                 f"nothing to shrink: {what} in `{run.line}`; "
                 "give a run that breaks it (`kvpoll run --seeds` finds some)"
             )
-        self.violation = failure.violation
-        self.unfired = failure.unfired
+        self.violation, self.unfired, self.victim = failure
 
-    def __call__(self, document: Document, collect: list[Any] | None = None) -> bool:
-        """Run a candidate, and return whether it fails too. ``collect`` receives its events."""
-        failure = self._run(document, self.profile, collect)
+    def __call__(
+        self, document: Document, collect: list[Any] | None = None, scenario: Scenario | None = None
+    ) -> bool:
+        """Run a candidate, and return whether it fails too.
+
+        collect: receives its events. scenario: the candidate, if the caller has read it.
+        """
+        scenario = scenario or read(document, self.protocol)
+        failure = self._run(scenario, self.profile, collect)
         if failure is None or failure.violation.invariant != self.violation.invariant:
             return False
-        if self.new and self._run(document, self.new.baseline):
+        if self.new and self._run(scenario, self.new.baseline):
             return False
-        self.violation = failure.violation
-        self.unfired = failure.unfired
+        self.violation, self.unfired, self.victim = failure
         return True
 
     def _run(
         self,
-        document: Document,
+        scenario: Scenario,
         profile: Profile,
         collect: list[Any] | None = None,
         progress: Progress | None = None,
     ) -> _Failure | None:
         """Run a scenario up to its first violation of a watched invariant."""
         violations: list[Violated] = []
+        admitted: dict[Pair | None, Admitted] = {}
 
         def on_violation(violated: Violated) -> None:
             is_of_kind = self.new is None or ViolationKey.of(violated) == self.new.key
@@ -113,15 +130,17 @@ class Judge:
 
         def listen(stream: Stream) -> None:
             stream.subscribe(Violated, on_violation)
+            stream.subscribe(Admitted, lambda event: admitted.update({event.pair: event}))
 
-        scenario = read(document, self.protocol)
         run = Run(
             self.protocol, scenario, profile, listen=listen, collect=collect, progress=progress
         )
         outcome = run()
         if outcome.interrupted:
             raise KeyboardInterrupt
-        return _Failure(violations[0], set(outcome.unfired)) if violations else None
+        if not violations:
+            return None
+        return _Failure(violations[0], set(outcome.unfired), admitted.get(violations[0].pair))
 
 
 # -- the size of a run, as it is reported
@@ -150,6 +169,11 @@ def size_of(document: Document, judge: Judge) -> Size:
     events: list[Any] = []
     has_failed = judge(document, events)
     assert has_failed, "a run repeats exactly"
+    return size_in(events, document, judge)
+
+
+def size_in(events: Sequence[Any], document: Document, judge: Judge) -> Size:
+    """Measure the judge's latest failing run, which has these events."""
     scenario = read(document, judge.protocol)
     steps = [event for event in events if type(event) is Stepped]
     involved = {judge.violation.pair} if judge.violation.pair else _unfinished(steps)
@@ -254,6 +278,7 @@ def shrink(
     shrinker = _Shrinker(judge, report_progress, deadline_s=time.monotonic() + budget_s)
     ended = DONE
     try:
+        shrinker.leap()
         while shrinker.try_all_edits():
             pass
     except _OutOfTime:
@@ -281,6 +306,26 @@ class _Shrinker:
         self.best = edits.with_defaults(judge.document, read(judge.document, judge.protocol))
         self._best_complexity = _complexity(read(self.best, judge.protocol), write(self.best))
 
+    def leap(self) -> None:
+        """Try the large steps that most failures allow, so that the many small ones are cheap.
+
+        A run of a fleet costs a hundred times as much as one of a pair with one request.
+        """
+        if "order" in self.best:
+            return
+        judge = self._judge
+        self._activity = "ranks"
+        fired = edits.without_idle(self.best, judge.violation.t, judge.unfired)
+        engines = judge.victim and (*judge.victim.prefill, *judge.victim.decode)
+        if not any(map(self._try, edits.on_small_clusters(fired, engines or ()))):
+            self._repeat("ranks", edits.with_fewer_ranks)
+        self._thin_out()
+
+    def _thin_out(self) -> None:
+        """Chance makes a failure depend on every request, so that goes first."""
+        self._repeat("randomness", lambda best: edits.without_chance(best, NEUTRAL))
+        self._repeat("requests", lambda best: edits.around(best, self._judge.victim))
+
     def try_all_edits(self) -> bool:
         """Try each kind of edit, the most important first. Returns whether any has succeeded."""
         before = self._best_complexity
@@ -289,7 +334,9 @@ class _Shrinker:
         self._remove("faults", r"fault\.\d+")
         self._remove("leaving clients", r".*leaves_at_s")
         self._repeat("ranks", edits.with_fewer_ranks)
-        self._repeat("one request", edits.with_single_request)
+        self._thin_out()
+        if self._best_complexity.faults <= FEW_FAULTS:
+            self._repeat("one request", edits.with_single_request)
         self._remove("requests", r"workload\.requests\.\d+")
         self._repeat("moments", edits.shifted_earlier)
         self._reduce(
@@ -298,6 +345,8 @@ class _Shrinker:
         self._remove(
             "optional settings", r"(?!format|order|faults|defect|profile|workload).*[a-z_]"
         )
+        if self._best_complexity == before:
+            self._repeat("one request", edits.with_single_request)
         return self._best_complexity < before
 
     def _until_violation(self, document: Document) -> Iterable[Document]:
@@ -310,14 +359,15 @@ class _Shrinker:
             return False
         self._hashes_of_tried.add(hash(text))
         try:
-            complexity = _complexity(read(candidate, self._judge.protocol), text)
+            scenario = read(candidate, self._judge.protocol)
+            complexity = _complexity(scenario, text)
             if complexity >= self._best_complexity:
                 return False
             if time.monotonic() > self._deadline_s:
                 raise _OutOfTime
             self._report_progress(self._activity, self.tried, self.best)
             self.tried += 1
-            if not self._judge(candidate):
+            if not self._judge(candidate, scenario=scenario):
                 return False
         except BadInput:  # It is no valid scenario, or its order cannot be executed.
             return False

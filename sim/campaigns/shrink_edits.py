@@ -5,11 +5,12 @@ from __future__ import annotations
 import copy
 import math
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, Final
 
 from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.scenario_text import Document
+from kvpoll.spec.trace import Admitted, engine_of
 
 KeyPath = tuple[str | int, ...]
 """The keys and list indexes that lead to an entry of a document."""
@@ -20,7 +21,13 @@ LEADS_S: Final = (
 )  # fmt: skip
 """How long before a fault's start or end a request is tried, to hit it in various states."""
 
+SIZES: Final = ("count", "dp", "pp", "cp", "tp")
+
+PARTS: Final = (3, 8)
+"""If all faults together do not fail a small cluster, they are split into so many parts."""
+
 _NODE: Final = re.compile(r"([PDB])\d.*")
+_SIDES: Final = {"P": "prefill", "B": "prefill", "D": "decode"}
 
 
 # -- any entry
@@ -99,12 +106,8 @@ REDUCTIONS: Final[tuple[Callable[[Any], Any], ...]] = (
 # -- whole candidates
 
 
-def until_violation(
-    document: Document, violated_s: float, unfired: Collection[str]
-) -> Iterator[Document]:
-    """Yield candidates that end the fault phase early.
-
-    They lack the requests that arrive after the violation, and the faults with the ids ``unfired``,
+def without_idle(document: Document, violated_s: float, unfired: Collection[str]) -> Document:
+    """Drop the requests that arrive after the violation, and the faults with the ids ``unfired``,
     which had done nothing by then.
     """
     requests = [entry for entry in document["workload"]["requests"] if entry["at_s"] <= violated_s]
@@ -113,13 +116,92 @@ def until_violation(
         for index, entry in enumerate(document.get("fault", []))
         if f"{entry['kind']}-{index}" not in unfired
     ]
-    last_start_s = max((entry.get("at_s", 0.0) for entry in (*requests, *faults)), default=0.0)
+    return {**document, "workload": {**document["workload"], "requests": requests}, "fault": faults}
+
+
+def until_violation(
+    document: Document, violated_s: float, unfired: Collection[str]
+) -> Iterator[Document]:
+    """Yield candidates ``without_idle`` entries that end the fault phase early."""
+    document = without_idle(document, violated_s, unfired)
+    entries = (*document["workload"]["requests"], *document["fault"])
+    last_start_s = max((entry.get("at_s", 0.0) for entry in entries), default=0.0)
     after_last_start_s = math.ceil(last_start_s + 1)
     after_violation_s = math.ceil(violated_s * 10 + 1) / 10
     for hostile_s in (after_last_start_s, after_violation_s):
-        timing = {**document.get("timing", {}), "hostile_s": hostile_s}
-        workload = {**document["workload"], "requests": requests}
-        yield {**document, "timing": timing, "workload": workload, "fault": faults}
+        yield {**document, "timing": {**document.get("timing", {}), "hostile_s": hostile_s}}
+
+
+def on_small_clusters(document: Document, ranks: Collection[str]) -> Iterator[Document]:
+    """Yield the run on one pair of ranks, then with one size of 2, and then with all of them.
+
+    The engines' faults then all meet on a few ranks, and can hide each other. So each cluster first
+    gets only those of the engines with these ``ranks``, and at last a few at a time.
+    """
+    every = rf"topology\..*\.({'|'.join(SIZES)})"
+    paths = [path for path in paths_matching(document, every) if value_at(document, path) > 1]
+    engines = {engine_of(rank) for rank in ranks}
+    engines |= {f"B{engine[1:]}" for engine in engines if engine[0] == "P"}
+    faults = document["fault"]
+    own = [
+        fault
+        for fault in faults
+        if not _NODE.fullmatch(target := fault.get("target", "R")) or engine_of(target) in engines
+    ]
+    choices = [own, faults] if engines and own != faults else [faults]
+    parts = [faults[start::count] for count in PARTS for start in range(min(count, len(faults)))]
+    trials = [
+        ([], choices),
+        *(([path], choices) for path in paths),
+        ([], parts),
+        (paths, [*choices, *parts[: PARTS[0]]]),
+    ]
+    for doubled, schedules in trials if paths else ():
+        small = with_values(document, dict.fromkeys(paths, 1) | dict.fromkeys(doubled, 2))
+        for schedule in schedules:
+            yield {**small, "fault": _fitted(schedule, small["topology"])}
+
+
+def _fitted(value: Any, topology: Mapping[str, Any]) -> Any:
+    """Copy a value with each node in it replaced by one that this topology has."""
+    if isinstance(value, dict):
+        return {key: _fitted(child, topology) for key, child in value.items()}
+    if isinstance(value, list):
+        return [_fitted(child, topology) for child in value]
+    if not isinstance(value, str) or not (node := _NODE.fullmatch(value)):
+        return value
+    sizes = topology.get(_SIDES[node[1]], {})
+    parts = []
+    for axis, index in re.findall(r"([A-Za-z]+)(\d+)", value):
+        size = sizes.get(axis if parts else "count", 1)
+        if size > 1 or not parts:
+            parts.append(f"{axis}{int(index) % size}")
+    return "/".join(parts)
+
+
+def without_chance(document: Document, neutral: Mapping[str, float]) -> Iterator[Document]:
+    """Yield candidates without jitter, skew and probes, whose faults hit all that they can."""
+    of_faults = {
+        path: neutral[str(path[-1])]
+        for path in paths_matching(document, r"fault\.\d+\.(share|random)")
+    }
+    others = paths_matching(document, r"topology\..*(jitter|skew)|timing\.probes")
+    zeros = {path: type(value_at(document, path))(0) for path in others}
+    for changes in (of_faults | zeros, of_faults, zeros):
+        yield with_values(document, changes)
+
+
+def around(document: Document, victim: Admitted | None) -> Iterator[Document]:
+    """Yield candidates with only the violating request, and then with more that arrive near it."""
+    requests = document["workload"]["requests"]
+    if victim is None:
+        return
+    nearest = sorted(requests, key=lambda entry: abs(entry["at_s"] - victim.t))
+    count = 1
+    while 2 * count <= len(requests):
+        kept = sorted(nearest[:count], key=lambda entry: entry["at_s"])
+        yield {**document, "workload": {**document["workload"], "requests": kept}}
+        count *= 2
 
 
 def with_fewer_ranks(document: Document) -> Iterator[Document]:
@@ -129,7 +211,7 @@ def with_fewer_ranks(document: Document) -> Iterator[Document]:
     afterwards, so each candidate also comes with all faults moved to the first engine.
     """
     moved_faults = _on_first_engines(document.get("fault", []))
-    for size in ("count", "dp", "pp", "cp", "tp"):
+    for size in SIZES:
         paths = paths_matching(document, rf"topology\..*\.{size}")
         for group in (paths, *([path] for path in paths)):
             ones = dict.fromkeys(group, 1)

@@ -8,12 +8,20 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.sim.campaigns.plan import Plan, Prepared, shown
-from kvpoll.sim.campaigns.shrink import DONE, Judge, New, Shrunk, Size, Tell, shrink, size_of
-from kvpoll.sim.explorer import counterexample
-from kvpoll.sim.explorer.explore import Explored
+from kvpoll.sim.campaigns.shrink import (
+    DONE,
+    Judge,
+    New,
+    Shrunk,
+    Size,
+    Tell,
+    shrink,
+    size_in,
+    size_of,
+)
 from kvpoll.sim.inputs.scenario_text import Document
 from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations, unlisted
 from kvpoll.sim.outcomes.run_checks import fault_name
@@ -29,6 +37,9 @@ from kvpoll.spec.invariants.catalogue import symptom_of
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Pair
+
+if TYPE_CHECKING:  # The explorer loads SciPy, which takes longer than most runs.
+    from kvpoll.sim.explorer.explore import Explored
 
 SAVED: Final = Path(".kvpoll")
 """The folder, below the working directory, for scenario files that a printed command needs."""
@@ -270,6 +281,8 @@ class ExploreResult:
 
         Returns None if the simulator does not confirm it.
         """
+        from kvpoll.sim.explorer import counterexample
+
         explored = self.explored
         profile, _, _ = explored.profile.name.partition(" ")
         path = Path(folder) / f"{explored.scenario.name}-{profile}-{invariant}.toml"
@@ -318,8 +331,10 @@ class ShrinkResult:
     ) -> ShrinkResult:
         """Minimize the run of a seed. ``wanted`` and ``new`` are as for ``Judge``."""
         original = prepared.run(seed)
-        judge = Judge(original, wanted, new)
-        before = size_of(judge.document, judge)
+        events: list[Any] = []
+        judge = Judge(original, wanted, new, events)
+        before = size_in(events, judge.document, judge)
+        events.clear()
         shrunk = shrink(judge, progress or (lambda what, tried, best: None), budget_s)
         return cls(prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge))
 

@@ -2,20 +2,32 @@
 
 "Holds" would then say nothing about them. ``NEEDS`` has what a scenario must offer each decision.
 One that hooks carry out (``sim/hooks/decisions.py``) also needs a run that reaches their steps.
+
+That does not show that a decision has come into play. So in the end, a simulation is repeated
+without it, and some event must differ.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from typing import Final, NamedTuple
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import table
 from kvpoll.sim.inputs.topology import Topology, has_single_rank_replicas
 from kvpoll.sim.outcomes.unapplied import FEATURE_OF, Tool
+from kvpoll.sim.simulator.ordered import Missing
+from kvpoll.sim.simulator.world import Enough
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import Profile, base_of
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Stream, encode
 from kvpoll.statemachine.decisions import known_rank, must_register
+
+FIRST_EVENTS: Final = 10_000
+"""Most decisions act early, so only so many events of a long run are compared at first."""
 
 
 class Setting(NamedTuple):
@@ -150,6 +162,53 @@ def idle_decisions(
         problems = {name: problem_with(name) for name in names}
         if all(problems.values()):
             yield from (f"{name}={profile[name]} {problem}" for name, problem in problems.items())
+
+
+def unused_decisions(prepared: Prepared, seeds: Sequence[int]) -> Iterator[str]:
+    """Describe each decision of the user's without which these runs have the very same events."""
+    profile = prepared.profile
+    base = prepared.protocol.profile(base_of(profile.name))
+    for names in filter(None, _own_decisions(prepared)):
+        # Both runs count these as changed, and so have the same optional mechanisms. They also
+        # have one name, from which the invariants' time bounds follow.
+        engine = {name: "" if name in names else value for name, value in profile.engine.items()}
+        with_it, without = (
+            replace(prepared, profile=replace(profile, engine=engine, values=values))
+            for values in (profile.values, {**profile.values, **{n: base[n] for n in names}})
+        )
+        if not any(_differ(with_it, without, seed) for seed in seeds):
+            yield (
+                f"{', '.join(f'{name}={profile[name]}' for name in names)} changed no event; "
+                "use a scenario or a fault that reaches it"
+            )
+
+
+def _differ(one: Prepared, other: Prepared, seed: int) -> bool:
+    with contextlib.suppress(BadInput, Missing):  # The run needs the decision.
+        for count in (FIRST_EVENTS, None):
+            events = _events(one, seed, count)
+            if events != _events(other, seed, count):
+                return True
+            if len(events) != count:
+                return False
+    return True
+
+
+def _events(prepared: Prepared, seed: int, count: int | None) -> list[int]:
+    """Return a hash of each of the first events of a run, or of all."""
+    hashes: list[int] = []
+
+    def note(event: Any) -> None:
+        hashes.append(hash(encode(event)))
+        if len(hashes) == count:
+            raise Enough
+
+    def listen(stream: Stream) -> None:
+        stream.subscribe_all(note)
+
+    if prepared.run(seed, listen=listen)().interrupted:
+        raise KeyboardInterrupt
+    return hashes
 
 
 def _own_decisions(prepared: Prepared) -> Iterator[list[str]]:

@@ -4,7 +4,8 @@ Two searches are combined. The literal one finds identifiers and parts of words.
 (``text_index``) also finds other forms of a word, and the synonyms in ``race_search.toml``.
 
 Some race always shares a few words with a description. So the races compete with the ``guides``,
-and none is likely if a guide fits about as well.
+and none is likely if a guide fits about as well. Nor is one that lacks a word of the description:
+for real reports, such a race was wrong more often than right.
 """
 
 from __future__ import annotations
@@ -27,16 +28,15 @@ ANSWERS_MIN: Final = 5
 TITLE_WEIGHT: Final = 3
 """How often the words of a race's title and keywords count."""
 
-LIKELY_STRENGTH: Final = 4.0
-LIKELY_SHARE: Final = 0.6
-"""A likely race has this strength at least, and this share of the best race's strength.
+CLOSE_STRENGTH: Final = 4.0
+CLOSE_SHARE: Final = 0.6
+"""A close race has this strength at least, and this share of the best race's strength.
 
-The strength of a hit is its score times its coverage. reports/results/diagnosis.md says how they
-were chosen.
+The strength of a hit is its score times its coverage.
 """
 
 GUIDE_STRENGTH: Final = 0.4
-"""A guide is shown from this strength on, if it also has ``LIKELY_SHARE`` of the best one."""
+"""A guide is shown from this strength on, if it also has ``CLOSE_SHARE`` of the best one."""
 
 _REPORT: Final = re.compile(r"\S*\d{4,}\S*")
 """A word with the number of an issue or pull request."""
@@ -47,16 +47,21 @@ class Ranking(NamedTuple):
 
     * matches: the races that have every word, in some form or as a synonym.
     * nearest: races that have only some of the words.
-    * likely: those of both kinds that have enough of the description's rarer words.
+    * close: those of both kinds that have enough of the description's rarer words.
     * guides: what else the description may be about.
     * is_no_race: the first guide fits better than any race.
     """
 
     matches: list[Race]
     nearest: list[Race]
-    likely: Sequence[Race] = ()
+    close: Sequence[Race] = ()
     guides: Sequence[Guide] = ()
     is_no_race: bool = False
+
+    @property
+    def likely(self) -> list[Race]:
+        """The close races that have every word."""
+        return [race for race in self.close if race in self.matches]
 
 
 def literal_matches(races: Sequence[Race], words: Sequence[str]) -> list[Race]:
@@ -93,10 +98,10 @@ def search(races: Sequence[Race], words: Sequence[str]) -> Ranking:
     nearest = partial_matches[:free_places]
 
     first_answers = (matches + nearest)[:ANSWERS_MIN]
-    strong_races = [races[hit.document] for hit in _strong_hits(hits, LIKELY_STRENGTH)]
+    strong_races = [races[hit.document] for hit in _strong_hits(hits, CLOSE_STRENGTH)]
     guides, is_no_race = _guides(documents, vocabulary, description)
-    likely = [] if guides else [race for race in first_answers if race in strong_races]
-    return Ranking(matches, nearest, likely, guides, is_no_race)
+    close = [] if guides else [race for race in first_answers if race in strong_races]
+    return Ranking(matches, nearest, close, guides, is_no_race)
 
 
 def _guides(
@@ -118,7 +123,7 @@ def _strong_hits(hits: list[Hit], strength_min: float) -> list[Hit]:
     """Return the hits that have this strength and are near the best, strongest first."""
     strengths = {hit: hit.score * hit.coverage for hit in hits}
     best_strength = max(strengths.values(), default=0.0)
-    threshold = max(strength_min, LIKELY_SHARE * best_strength)
+    threshold = max(strength_min, CLOSE_SHARE * best_strength)
     strong = [hit for hit in hits if strengths[hit] >= threshold]
     return sorted(strong, key=lambda hit: -strengths[hit])
 

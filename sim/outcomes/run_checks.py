@@ -14,7 +14,7 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.hooks.doubts import doubts as idle_hooks
 from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.outcomes.doubts import NO_REQUEST, idle_invariants
-from kvpoll.sim.outcomes.idle_decisions import idle_decisions
+from kvpoll.sim.outcomes.idle_decisions import idle_decisions, unused_decisions
 from kvpoll.sim.outcomes.results import as_object, mismatches, unlisted_messages
 from kvpoll.sim.outcomes.unapplied import Tool, unapplied, without_effect
 from kvpoll.sim.outcomes.unserved import unserved
@@ -45,7 +45,7 @@ def conclude_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> Co
     if tool == "real" and unfired_rows(prepared.profile, fired=()):
         # Real processes do not report their rows, so the same run in the simulator stands in.
         record["unfired_rows"] = prepared.run(int(outcome.seed))().unfired_rows
-    conclusion = _with_unserved(prepared, _conclude_record(prepared, record, tool), [record])
+    conclusion = _with_reruns(prepared, _conclude_record(prepared, record, tool), [record], tool)
     return replace(
         conclusion,
         undecided=[FELL_BEHIND] if outcome.inconclusive else [],
@@ -69,7 +69,7 @@ def compare_run(prepared: Prepared, outcome: Outcome, tool: Tool = "run") -> Con
 def conclude_seeds(prepared: Prepared, records: Sequence[Record]) -> Conclusion:
     """Conclude a campaign from the records of the seeds that have run to their end."""
     conclusion = of_samples([_conclude_record(prepared, record, "run") for record in records])
-    conclusion = _with_unserved(prepared, conclusion, records)
+    conclusion = _with_reruns(prepared, conclusion, records, "run")
     if prepared.has_own_faults or NO_DRAWN_FAULT in conclusion.idle:
         return conclusion
     if kinds := ", ".join(unfired_in_seeds(records)):
@@ -78,12 +78,17 @@ def conclude_seeds(prepared: Prepared, records: Sequence[Record]) -> Conclusion:
     return conclusion
 
 
-def _with_unserved(
-    prepared: Prepared, conclusion: Conclusion, records: Sequence[Record]
+def _with_reruns(
+    prepared: Prepared, conclusion: Conclusion, records: Sequence[Record], tool: Tool
 ) -> Conclusion:
+    """Add what only further runs can tell."""
     if conclusion.is_broken:
         return conclusion
-    return replace(conclusion, idle=[*conclusion.idle, *unserved(prepared, records)])
+    idle = [*conclusion.idle, *unserved(prepared, records)]
+    # A run that the file expects to hold may be the control of another.
+    if not idle and records and tool == "run" and prepared.expectation is None:
+        idle += unused_decisions(prepared, [int(record["seed"]) for record in records])
+    return replace(conclusion, idle=idle)
 
 
 def _conclude_record(prepared: Prepared, record: Record, tool: Tool) -> Conclusion:

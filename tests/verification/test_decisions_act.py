@@ -168,6 +168,14 @@ def test_a_decision_that_the_cluster_cannot_meet_has_no_verdict(name):
     assert result.conclusion.verdict == "inconclusive"
 
 
+@pytest.mark.filterwarnings("ignore::kvpoll.testing.PartialDefectWarning")
+@pytest.mark.parametrize("change", ["page_count=unchecked", "resend=no", "agent_cache=by_address"])
+def test_a_decision_that_is_read_but_changes_nothing_has_no_verdict(change):
+    with pytest.warns(UncheckedWarning, match=f"{change} changed no event"):
+        assert not sim.run(listed([1]), values=dict([change.split("=")]))
+    assert sim.run(listed([1]), values={"liveness_probe": "bootstrap_server"})
+
+
 def test_the_explorer_follows_the_same_rule():
     scenario = listed([1], tokens=512)
     assert sim.explore(scenario).holds

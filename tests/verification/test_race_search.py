@@ -108,7 +108,7 @@ def test_a_log_line_or_an_unrelated_word_gets_no_race(searched, text):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("searched")
-@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 15, 2), ("held_out", 4, 5)])
+@pytest.mark.parametrize(("half", "right", "wrong"), [("tuning", 2, 1), ("held_out", 0, 0)])
 def test_likely_races_for_real_titles(capsys, half, right, wrong):
     """These counts are the figures in reports/results/diagnosis.md."""
     counts = Counter()
@@ -136,7 +136,7 @@ def test_a_symptom_that_fits_no_race_leads_to_a_guide():
     found = {text: race_search.search(races(), [text]) for text in symptoms}
     misled = [text for text, ranking in found.items() if ranking.likely]
     guided = [text for text in found if {g.name for g in found[text].guides} & {*symptoms[text]}]
-    assert len(misled) <= 1, misled
+    assert misled == []
     assert len(guided) >= 38, symptoms.keys() - guided
 
 
@@ -145,7 +145,6 @@ def test_dropped_parameters_lead_to_the_check_of_the_pair(capsys):
     main(["list", "races", "the proxy does not pass kv_transfer_params to decode"])
     printed = capsys.readouterr().out
     assert "kvpoll doctor --pair" in printed.partition("Nearest races")[0]
-    assert "Likely races" not in printed
     main(["list", "races", "transfers go over TCP instead of RDMA"])
     assert capsys.readouterr().out.startswith("This is probably no race")
 
@@ -159,13 +158,12 @@ def test_a_guide_names_a_page_of_the_manual(guide):
 
 
 @pytest.mark.usefixtures("searched")
-def test_a_likely_race_is_set_apart_from_the_near_ones(capsys):
+def test_a_race_that_lacks_a_word_is_only_the_nearest(capsys):
     main(["list", "races", "Avoid scheduler crash on stale KV transfer completion, on Tuesdays"])
-    likely, _, _ = capsys.readouterr().out.partition("Nearest races")
-    assert likely.startswith("Likely races")
-    assert "vllm-43226" in likely
-    main(["list", "races", "Qwen3.5 crashes during CUDA graph capture"])
-    assert "Likely races" not in capsys.readouterr().out
+    before, _, nearest = capsys.readouterr().out.partition("Nearest races")
+    assert before.startswith("No race matches")
+    assert "vllm-43226" in nearest
+    assert "If none fits" in nearest
 
 
 @pytest.mark.parametrize(

@@ -184,7 +184,7 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
         screen.json(answer)
     elif logs.is_empty:
         # A few words that match are a search. Anything longer may be a pasted log.
-        is_found = ranking.matches or ranking.likely or ranking.guides or faults
+        is_found = ranking.matches or ranking.close or ranking.guides or faults
         is_search = is_found and len(" ".join(words)) <= SEARCH_CHARACTERS_MAX
         if words and not literal and not is_search:
             screen.say("Found no log file and no known transfer error in these words.")
@@ -203,7 +203,7 @@ def _fitting(faults: list[Race], races: list[Race], words: list[str]) -> list[Ra
     from kvpoll.sim.outcomes.race_search import search
 
     ranking = search([*races, *faults], words)
-    found = dict.fromkeys([*ranking.matches, *ranking.likely])
+    found = dict.fromkeys([*ranking.matches, *ranking.close])
     return [race for race in found if race in faults]
 
 
@@ -219,7 +219,7 @@ def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
 
     if ranking.is_no_race:
         _show_guides(ranking, screen)
-    if words and not ranking.matches and not ranking.likely:
+    if words and not ranking.matches:
         screen.wrap("No race matches all these words.")
     described = ANSWERS_MIN if words else 0
     for place, race in enumerate(ranking.matches):
@@ -227,7 +227,7 @@ def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
     if not ranking.is_no_race:
         _show_guides(ranking, screen)
     _show_nearest(ranking.nearest, ranking, screen)
-    if words and not (ranking.matches or ranking.likely or ranking.guides):
+    if words and not (ranking.matches or ranking.guides):
         screen.wrap(
             "If none fits, give the servers' logs to `kvpoll list races`, or check the servers "
             "with `kvpoll doctor --pair`. See docs/troubleshooting.md"
@@ -244,15 +244,10 @@ def _show_guides(ranking: Ranking, screen: Screen) -> None:
 
 
 def _show_nearest(races: list[Race], ranking: Ranking, screen: Screen) -> None:
-    for is_likely, heading in (
-        (True, "Likely races, which share the most telling of the words:\n"),
-        (False, "Nearest races, which share some of the words and may be unrelated:\n"),
-    ):
-        section = [race for race in races if (race in ranking.likely) == is_likely]
-        if section:
-            screen.say(heading)
-        for race in section:
-            _show_race(race, screen, with_cause=not ranking.is_no_race)
+    if races:
+        screen.say("Nearest races, which share some of the words and may be unrelated:\n")
+    for race in sorted(races, key=lambda race: race not in ranking.close):
+        _show_race(race, screen, with_cause=not ranking.is_no_race)
 
 
 def _show_race(race: Race, screen: Screen, *, with_cause: bool) -> None:

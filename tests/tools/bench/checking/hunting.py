@@ -6,7 +6,8 @@ request, pool size or speed. If its prefill has stages or replicas, so have the 
 
 ``kvpoll run --swarm --first`` is compared with the plain swarm, whose runs end at their first
 violation too. A race is found if a run breaks. The hunt's run must also hold without the defects;
-for the plain swarm's long runs that is assumed. Start-up, that check and shrinking are not timed.
+for the plain swarm's long runs that is assumed. Start-up, that check and shrinking are not timed,
+except in the row of the whole command, which also names the cause.
 The hunt was tuned on ``TUNING`` and on seeds below ``FIRST_SEED``.
 """
 
@@ -14,9 +15,14 @@ from __future__ import annotations
 
 import itertools
 import math
+import resource
+import subprocess
+import sys
+import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 from statistics import median
 from typing import Final, NamedTuple
 
@@ -29,6 +35,7 @@ from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.races import choose, race_names
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.simulator.world import Enough
+from kvpoll.spec.conclusion import Status
 from kvpoll.spec.protocol import REFERENCE, base_of, labelled, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Stream
@@ -53,6 +60,9 @@ TUNING: Final = frozenset(
     """.split()  # noqa: SIM905
 )
 """Every second race, by name, of those that the catalogue had then."""
+
+COMMAND_SEEDS: Final = 15
+"""The whole command has missed its race after so many seeds. The next has 16 times the load."""
 
 WORKLOAD: Final = {"kind": "poisson", "rate_per_s": 50, "input_tokens": 4000, "output_tokens": 200}
 PREFILL_RANKS: Final = 8
@@ -103,6 +113,8 @@ def hunting(rounds: Rounds) -> Iterator[Row]:
     plain = searched(is_tuning=False, is_plain=True, is_hunt=False)
     yield _found(f"{title}, plain swarm", plain, COMPARED_S)
     yield _median(f"{title}, plain swarm", plain)
+    commands = {each.name: whole_command(each) for each in cases if each.name not in TUNING}
+    yield command_row(commands)
     for is_tuning, is_plain in ((False, False), (True, True), (True, False)):
         finds = searched(is_tuning, is_plain)
         title = f"{'tuning' if is_tuning else 'held-out'} races on "
@@ -129,6 +141,34 @@ def _median(title: str, finds: dict[str, Find]) -> Row:
     if median_s == math.inf:
         return Row(f"{title}: median", None, " CPU s", note="half or more were missed")
     return Row(f"{title}: median", median_s, " CPU s")
+
+
+def command_row(finds: dict[str, Find]) -> Row:
+    """Return the median time of the whole command."""
+    times_s = sorted(find.cpu_s for find in finds.values() if find.cpu_s < math.inf)
+    note = (
+        f"with start-up, shrinking and cause; {len(times_s)} of {len(finds)} are found in "
+        f"{COMMAND_SEEDS} seeds, in {times_s[0]:.1f} to {times_s[-1]:.1f} CPU s, and the others "
+        "count as slower"
+    )
+    return _median("held-out races, the whole command", finds)._replace(most=5, note=note)
+
+
+def whole_command(case: Case) -> Find:
+    """Time ``kvpoll run --swarm --first`` in a process of its own, with its worker."""
+    plan = case.prepared.plan
+    options = ["--seed", str(FIRST_SEED), "--seeds", str(COMMAND_SEEDS), "--jobs", "1"]
+    command = [sys.executable, "-m", "kvpoll", "run", *plan.words, "--swarm", "--first", *options]
+    began = resource.getrusage(resource.RUSAGE_CHILDREN)
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, plan.scenario).write_text(case.prepared.scenario.source.text)
+        done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    if done.returncode in (Status.HOLDS, Status.INCONCLUSIVE):
+        return Find(math.inf)
+    if done.returncode != Status.BREAKS:
+        raise RuntimeError(f"the hunt for {case.name} has failed: {done.stderr}")
+    return Find(ended.ru_utime + ended.ru_stime - began.ru_utime - began.ru_stime)
 
 
 def on_the_fleet(name: str) -> Case | None:

@@ -45,10 +45,11 @@ class Question:
         self.document = {"title": "x", "workload": {"kind": "requests", "requests": []}, **document}
         self.protocol, self.violation = PROTOCOL, Violated(20.0, "R", "S1", None, "")
         self.unfired: set[str] = set()
+        self.victim = None
         self.fails = fails
         self.asked: list[str] = []
 
-    def __call__(self, document: Document) -> bool:
+    def __call__(self, document: Document, scenario: Scenario) -> bool:
         self.asked.append(write(document))
         return self.fails(document)
 
@@ -463,12 +464,12 @@ def test_faults_that_a_seed_drew_become_faults_of_the_file(
 def test_an_interrupt_writes_the_best_so_far(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = 0
 
-    def judged(self: Judge, document: Document, collect: list[Any] | None = None) -> bool:
+    def judged(self: Judge, document: Document, *more: Any, **named: Any) -> bool:
         nonlocal asked
         asked += 1
         if asked == 3:
             raise KeyboardInterrupt
-        return real(self, document, collect)
+        return real(self, document, *more, **named)
 
     real = Judge.__call__
     monkeypatch.setattr(Judge, "__call__", judged)
