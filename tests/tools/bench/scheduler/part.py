@@ -40,7 +40,7 @@ def _engine_rows(engine: Engine, rounds: Rounds) -> Iterator[Row]:
     if note := not_installed(engine.target):
         yield Row(engine.title, None, "x the time", note=note)
         return
-    rounds.show_progress(f"{engine.title}, two or three minutes")
+    rounds.show_progress(f"{engine.title}, about five minutes")
     for case, printed in zip(CASES[engine.name], _measure(engine, rounds.count), strict=True):
         comparisons = [Comparison.from_json(fields) for fields in printed]
         subject = f"the watcher on {engine.title}" if case.is_watched else engine.title

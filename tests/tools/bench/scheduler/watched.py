@@ -22,7 +22,7 @@ class WatchedCalls:
         points = defaultdict(lambda: operator.call)
         if os.environ.get(VARIABLE):
             sglang._install(library)
-            points = sglang._points(library)
+            points = sglang._points(library, names=set())  # The names only add hooks of writes.
         self._create = points[hooks.CREATE_SENDER if side == "prefill" else hooks.CREATE_RECEIVER]
         self._release = points[hooks.RELEASE_KV]
         self._requests = {}
