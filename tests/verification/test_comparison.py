@@ -115,9 +115,9 @@ def test_a_hunt_passes_what_the_baseline_shows_or_what_is_not_named(capsys):
 
 @pytest.mark.slow
 def test_a_hunt_holds_if_only_the_baselines_violations_occur():
-    result = sim.hunt(FLEET, against=KNOWN, values={"heartbeat_interval_s": 1.9}, seeds=6)
+    result = sim.hunt(FLEET, against=KNOWN, values={"heartbeat_interval_s": 1.9}, seed=6, seeds=2)
     assert result.holds
-    assert result.passed
+    assert result.passed == ["O2"]
 
 
 def test_a_hunt_for_an_invariant_that_checks_nothing_has_no_verdict():

@@ -180,6 +180,17 @@ def test_a_suspended_prefill_of_vllm_leaves_no_verdict_and_raises_an_alert(secon
     assert len(play.samples("silent_rank_request_age_seconds")) == (seconds > 30)
 
 
+@pytest.mark.parametrize("seconds", [30, 1e9])
+@pytest.mark.parametrize("look_s", [1.0, 9.0])
+def test_a_prefill_of_vllm_that_is_suspended_before_its_first_offer(look_s, seconds, tmp_path):
+    play = VllmPlay(tmp_path)
+    play.add(4.0, play.suspend(play.prefill, seconds))
+    play.requests(36.0, 1.0, 3 * (seconds == 30), play.request)
+    report = play.report(45, look_s)
+    assert (report.verdict, [hole.kind for hole in report.holes]) == ("inconclusive", ["suspended"])
+    assert report.moved == 3 * (seconds == 30)
+
+
 @pytest.mark.parametrize("is_replaced", [True, False])
 def test_the_hole_of_a_silent_prefill_lasts_until_a_new_one_starts(is_replaced, tmp_path):
     play = warmed(VllmPlay, tmp_path)
