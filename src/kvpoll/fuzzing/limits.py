@@ -1,7 +1,7 @@
 """Everything that the fuzzer refuses or replaces in a deployment, and why.
 
 Any other deployment is started, and the engine's own checks decide. ``docs/fuzz-reference.md``
-lists these tables, and a test keeps it equal to them.
+lists the rows that cause no error, and a test keeps it equal to them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BOTH: Final = "Both"
 
 
 class Handling(enum.Enum):
-    """What the fuzzer does with a conflict. The values are the manual's headings."""
+    """What the fuzzer does with a conflict."""
 
     NOT_RUN = "Refused by the fuzzer"
     NOT_GENERATED = "Run only in a replay"
@@ -57,7 +57,6 @@ class Unsupported(NamedTuple):
     """Flags that the fuzzer refuses. pattern: matches the start of their argparse destinations."""
 
     engine: str
-    what: str
     pattern: str
     why: str
 
@@ -418,97 +417,81 @@ CONFLICTS: Final = (
 UNSUPPORTED: Final = (
     Unsupported(
         engine=VLLM,
-        what="The model and its quantization",
         pattern="model$|hf_(?!overrides)|quantization",
         why="it runs a stub model without weights",
     ),
     Unsupported(
         engine=VLLM,
-        what="`--num-gpu-blocks-override`",
         pattern="num_gpu_blocks_override",
         why="each case sets the size of its pools",
     ),
     Unsupported(
         engine=VLLM,
-        what="`--kv-transfer-config`, `--kv-offloading-*`",
         pattern="kv_transfer_config|kv_offloading",
         why="the command's first argument names the connectors",
     ),
     Unsupported(
         engine=VLLM,
-        what="Executors, workers, nodes and the placement of DP ranks",
         pattern="distributed_executor|worker_|nnodes|data_parallel",
         why="it runs all ranks itself, in one process",
     ),
     Unsupported(
         engine=VLLM,
-        what="Prefill context parallelism",
         pattern="prefill_context_parallel",
         why="a case has no ranks for it",
     ),
     Unsupported(
         engine=VLLM,
-        what="`--spec-*`",
         pattern="spec_",
         why="it reads drafts only from --speculative-config",
     ),
     Unsupported(
         engine=VLLM,
-        what="The data types of Mamba states",
         pattern="mamba_.*dtype",
         why="the stub model's state has fixed types",
     ),
     Unsupported(
         engine=SGLANG,
-        what="The model, its quantization and LoRA",
         pattern="model_path|load_format|quantization|.*lora|cpu_offload|offload_",
         why="it runs a stub model without weights",
     ),
     Unsupported(
         engine=SGLANG,
-        what="The device and attention backends",
         pattern="device$|.*attention_backend",
         why="the stub model runs on the CPU, without kernels",
     ),
     Unsupported(
         engine=SGLANG,
-        what="Addresses, nodes, the mode and the backend",
         pattern="host$|port$|nnodes|disaggregation_(mode|transfer_backend|bootstrap_port)",
         why="it runs all ranks itself, in one process",
     ),
     Unsupported(
         engine=SGLANG,
-        what="`--max-total-tokens`, `--hicache-size`",
         pattern="max_total_tokens|hicache_size",
         why="each case sets the size of its pools",
     ),
     Unsupported(
         engine=SGLANG,
-        what="`--load-balance-method`",
         pattern="load_balance",
         why="it takes the place of the DP controller, and each case chooses a method",
     ),
     Unsupported(
         engine=SGLANG,
-        what="Context parallelism",
         pattern="(attn_)?d?cp_size",
         why="the stub model does not divide a context between ranks",
     ),
     Unsupported(
         engine=SGLANG,
-        what="Draft models",
         pattern="speculative",
         why="SGLang's draft workers need a real model's hidden states and GPU kernels",
     ),
     Unsupported(
         engine=SGLANG,
-        what="HiSparse and unified memory",
         pattern="enable_(hisparse|unified_memory)",
         why="SGLang accepts these only with a GPU's attention backend",
     ),
     Unsupported(
         engine=SGLANG,
-        what="`--enable-lmcache`",
         pattern="enable_lmcache",
         why="it has no stand-in for LMCache's CUDA kernels",
     ),

@@ -1,6 +1,6 @@
 """Measures whether the sweep, with a file of known findings, reports planted regressions.
 
-Run it in the engine's environment. docs/fuzz-reference.md has the method and the results.
+Run it in the engine's environment. reports/results/fuzz.md has the method and the results.
 """
 
 from __future__ import annotations

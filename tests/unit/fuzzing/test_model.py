@@ -22,16 +22,10 @@ def table(heading, columns, rows):
     return f"\n### {heading}\n\n{''.join(lines)}"
 
 
-def test_the_manual_lists_what_is_refused_or_replaced():
-    tables = table(
-        "Flags that the fuzzer refuses",
-        ("Engine", "Flags", "Why"),
-        [(row.engine, row.what, row.why) for row in limits.UNSUPPORTED],
-    )
-    tables += table("Settings that it replaces", ("Engine", "Setting", "How"), limits.REPLACED)
-    for handling in limits.Handling:
-        rows = [row[:4] for row in limits.CONFLICTS if row.handling is handling]
-        tables += table(handling.value, ("In", "This", "With", "Why"), rows)
+def test_the_manual_lists_the_limits_that_no_error_reports():
+    tables = table("Settings that it replaces", ("Engine", "Setting", "How"), limits.REPLACED)
+    rows = [row[:4] for row in limits.CONFLICTS if row.handling is limits.Handling.NOT_GENERATED]
+    tables += table("Combinations that run only in a replay", ("In", "This", "With", "Why"), rows)
     introduction, _, listed = LIMITS_PAGE.read_text().partition(GENERATED)
     if os.environ.get("REWRITE"):
         LIMITS_PAGE.write_text(introduction + GENERATED + tables)

@@ -183,15 +183,12 @@ def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
     assert [each.chunk for each in passes if each.node == "P0"][:6] == [0, 1, 2] * 2
 
 
-def test_every_registered_connector_runs_or_is_refused_with_the_reason_in_the_manual():
+def test_every_registered_connector_is_in_the_manual_or_is_refused_with_the_reason():
     page = (ROOT / "docs" / "fuzz-reference.md").read_text(encoding="utf-8")
+    listed = page.partition("### Which connectors run")[2].partition("###")[0]
     for name in KVConnectorFactory._registry:
-        (row,) = (
-            line
-            for line in page.splitlines()
-            if line.startswith("| `") and f"`{name}`" in line.split("|")[1]
-        )
-        if name not in (*catalogue.DECLARED, "MultiConnector"):
-            assert catalogue.LACKING[name] in row
+        runs = name in (*catalogue.DECLARED, "MultiConnector")
+        assert (f"`{name}`" in listed) == runs
+        if not runs:
             with pytest.raises(BadInput, match=f"lacks {catalogue.LACKING[name]}"):
                 fuzz(name, cases=1)
