@@ -1,11 +1,13 @@
 """Measures `kvpoll fuzz --against` on the changes of changes.toml, into reports/results/against.md.
 
     against.py [WORD...]    # WORD selects the changes with this engine, kind, release or number
+                            # "compared" or "blind" selects one of the two measurements
 
 Each change is applied to a copy of a released wheel, which is then compared with the release.
 """
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -22,6 +24,7 @@ import msgspec
 
 import kvpoll
 from kvpoll.fuzzing.comparing.differences import changes_between
+from kvpoll.fuzzing.comparing.reach import Reach
 from kvpoll.fuzzing.comparing.session import Limits, Session
 from kvpoll.fuzzing.comparing.side import Order, Side
 from kvpoll.fuzzing.comparing.trees import trees_of
@@ -50,14 +53,14 @@ class Change(msgspec.Struct, forbid_unknown_fields=True):
     folder: str = ""
     renames: dict[str, str] = {}
 
-    @property
-    def python(self):
-        return ROOT / f".venv-{self.engine}" / "bin" / "python"
-
 
 CHANGES = msgspec.convert(
     tomllib.loads(Path(__file__).with_name("changes.toml").read_text())["change"], list[Change]
 )
+
+
+def python_of(engine):
+    return ROOT / f".venv-{engine}" / "bin" / "python"
 
 
 def folder_of(change):
@@ -74,7 +77,16 @@ def folder_of(change):
 def older_lines(change, file):
     folder = ROOT / f".venv-{change.engine}" / "wheels" / change.older
     if not any(folder.glob("*.whl")):
-        pip = [change.python, "-m", "pip", "download", "-qq", "--no-deps", "--only-binary", ":all:"]
+        pip = [
+            python_of(change.engine),
+            "-m",
+            "pip",
+            "download",
+            "-qq",
+            "--no-deps",
+            "--only-binary",
+            ":all:",
+        ]
         subprocess.run([*pip, "-d", folder, f"{change.engine}=={change.older}"], check=True)
     with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
         return wheel.read(f"{change.engine}/{file}").decode().split("\n")
@@ -107,59 +119,70 @@ def link_tree(package, copy):
             (target / name).hardlink_to(Path(folder, name))
 
 
-def measure_in_copy(change):
+def measure_in_copy(change, way):
     release = folder_of(change)
+    compile_release(change.engine, release)
     package = release / change.engine
-    with tempfile.TemporaryDirectory(dir=change.python.parents[1]) as scratch:
+    with tempfile.TemporaryDirectory(dir=python_of(change.engine).parents[1]) as scratch:
         old, new = Path(scratch, "old"), Path(scratch, "new")
         for tree in (old, new):
             link_tree(package, tree / change.engine)
         for file, text in changed_texts(change, package):
             (new / change.engine / file).unlink()
             (new / change.engine / file).write_text(text)
-        path = [new, Path(kvpoll.__file__).parents[1], release]
-        variables = {"PYTHONPATH": os.pathsep.join(map(str, path)), "PYTHONWARNINGS": "ignore"}
-        command = [change.python, "-P", __file__, "--measure", TARGETS[change.engine], old]
-        output = subprocess.check_output(
-            [*command, change.kind], env=os.environ | variables, cwd=scratch
-        )
-    return json.loads(output)
+        arguments = [__file__, "--measure", TARGETS[change.engine], old, way]
+        return json.loads(run_on(change.engine, [new, release], arguments))
 
 
-def measure(target, old_folder, kind):
+def run_on(engine, folders, arguments):
+    """Return the output of the engine's Python, with these folders first on its path."""
+    path = os.pathsep.join(map(str, [Path(kvpoll.__file__).parents[1], *folders]))
+    variables = {"PYTHONPATH": path, "PYTHONWARNINGS": "ignore", "PYTHONDONTWRITEBYTECODE": ""}
+    command = [python_of(engine), "-P", *arguments]
+    return subprocess.check_output(command, env=os.environ | variables, cwd=command[0].parent)
+
+
+@functools.cache
+def compile_release(engine, release):
+    """Play one request, so that no measurement pays for compiling the engine."""
+    with tempfile.NamedTemporaryFile("w") as case:
+        print('{"kvpoll_fuzz": 6, "case": {"steps": [{"step": "request"}]}}', file=case, flush=True)
+        run_on(engine, [release], ["-m", "kvpoll", "fuzz", TARGETS[engine], "--replay", case.name])
+
+
+def measure(target, old_folder, way):
     """Compare the engine on this process's path with a folder, until a violation is new."""
     began_s = time.process_time()
     trees = trees_of(Path(old_folder))
     orders = (Order(Named(target), trees, age, None, True) for age in ("old", "new"))
     with contextlib.ExitStack() as stack:
         old, new = (stack.enter_context(contextlib.closing(Side(order))) for order in orders)
+        if way == "blind":
+            return {"blind": sweep_blindly(old, new, Reach(trees, old.ready, new.ready).hunks)}
         session = Session(trees, old, new, began_s)
-        import_s = new.cpu_s
+        import_s = session.cpu_s
         session.search(Limits(cpu_s=BUDGET_S), lambda so_far: so_far.new_violations)
         result = session.conclude()
         differences = sorted(result.differences, key=lambda each: each.found_cpu_s)
-        hunks = [labelled.hunk for labelled in result.hunks]
         return {
             "differences": [[round(d.found_cpu_s), d.kind, d.title] for d in differences],
+            "import_s": round(import_s),
             "cases": result.cases,
             "hunks": [labelled.label for labelled in result.hunks],
             "status": int(result.conclusion.status()),
-            "blind": sweep_blindly(old, new, hunks, import_s) if kind == "fix" else None,
         }
 
 
-def sweep_blindly(old, new, hunks, import_s):
+def sweep_blindly(old, new, hunks):
     """Play the sweep in its own order until a violation is new. Only the changed tree's time counts."""
-    start_s = new.cpu_s - import_s
     for count, case in enumerate(new.ready.sweep, 1):
         run = new.play(case)
-        used_s = new.cpu_s - start_s
-        if used_s > BUDGET_S:
+        if new.cpu_s > BUDGET_S:
             break
         if run.violations or run.refusal:
             changes = changes_between(case, old.play(case), run, hunks)
             if any(change.kind == "new" for change in changes):
-                return {"cases": count, "cpu_s": round(used_s)}
+                return {"cases": count, "cpu_s": round(new.cpu_s)}
     return {"cases": count, "cpu_s": None}
 
 
@@ -173,16 +196,21 @@ def first_of(result, kinds=None):
 
 def with_tables(page, results):
     """Return the page with the tables for these results."""
-    measured = [(change, results[change.title]) for change in CHANGES if change.title in results]
+    measured = [
+        (change, results[change.title])
+        for change in CHANGES
+        if "cases" in results.get(change.title, {})
+    ]
     fixes = [pair for pair in measured if pair[0].kind == "fix"]
     differing = sum(bool(first_of(result)) for _, result in fixes)
     violating = sum(bool(first_of(result, ["new"])) for _, result in fixes)
-    blind = sum(result["blind"]["cpu_s"] is not None for _, result in fixes)
+    sweeps = [result["blind"] for _, result in fixes if "blind" in result]
+    blind = sum(sweep["cpu_s"] is not None for sweep in sweeps)
     lines = [
         "## Reverted fixes",
         "",
         f"Of {len(fixes)}, {differing} showed a difference, and {violating} a new violation. "
-        f"The blind sweep found {blind}.",
+        f"The blind sweep found {blind} of {len(sweeps)}.",
         "",
         "| Bug | Release | First difference | Cases | Hunks reached | Status | Blind sweep |",
         "|---|---|---|--:|--:|--:|---|",
@@ -190,8 +218,9 @@ def with_tables(page, results):
     for change, result in fixes:
         first = first_of(result)
         found = f"{first[0]} s: {first[1]}" if first else "**none**"
-        blind_s, cases = result["blind"]["cpu_s"], result["blind"]["cases"]
-        swept = f"none in {cases} cases" if blind_s is None else f"{blind_s} s"
+        swept = "not measured"
+        if sweep := result.get("blind"):
+            swept = f"{sweep['cpu_s']} s" if sweep["cpu_s"] else f"none in {sweep['cases']} cases"
         lines.append(row(change, found, result, swept))
     lines += ["", "## Harmless changes", ""]
     lines += ["| Change | Release | Differences | Cases | Hunks reached | Status |"]
@@ -216,15 +245,21 @@ def row(change, found, result, *more):
 def main(*words):
     if words[:1] == ("--measure",):
         return print(json.dumps(measure(*words[1:])))
-    changes = [c for c in CHANGES if set(words) <= {c.engine, c.kind, c.release, str(c.pr)}]
-    for change in changes:
-        result = measure_in_copy(change)
+    runs = [
+        (c, way)
+        for way, kinds in (("compared", ["fix", "harmless"]), ("blind", ["fix"]))
+        for c in CHANGES
+        if c.kind in kinds and set(words) <= {way, c.engine, c.kind, c.release, str(c.pr)}
+    ]
+    for change, way in runs:
+        result = measure_in_copy(change, way)
         print(f"{change.title}: {result}", flush=True)
-        results = json.loads(STORE.read_text()) | {change.title: result}
+        results = json.loads(STORE.read_text())
+        results[change.title] = results.get(change.title, {}) | result
         lines = (f"{json.dumps(title)}: {json.dumps(each)}" for title, each in results.items())
         STORE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
         PAGE.write_text(with_tables(PAGE.read_text(), results))
-    return None if changes else __doc__
+    return None if runs else __doc__
 
 
 if __name__ == "__main__":
