@@ -42,10 +42,10 @@ class PendingCall(Phrase, frozen=True):
 
     * name: as in ``sim/simulator/call_names.py``, such as "P0/tp1 begin_turn".
     * index: which of the pending calls with that name it is.
-    * may_be_absent: the step is skipped if no such call is pending. Only old files need this.
+    * may_be_absent: the step is skipped if no such call is pending.
     """
 
-    SENTENCE = "{name}{index}"
+    SENTENCE = "{name}{index}{may_be_absent}"
     name: str
     index: int = 0
     may_be_absent: bool = False

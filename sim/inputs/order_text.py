@@ -36,18 +36,6 @@ PhraseT = TypeVar("PhraseT", bound=Phrase)
 THEN: Final = " + "
 """Precedes each of the calls that follow a step."""
 
-RENAMED_CALLS: Final = {
-    "_fail_unconfirmed_retry": "_use_overdue",
-    "_end_announcement": "_request_overdue",
-}
-"""Maps the names of calls in the orders of earlier releases to today's."""
-
-FORMER_DEVICE_CHECK: Final = "_send_computed"
-"""The call in which each request polled the device itself, before 0.5.0.
-
-One ``_check_device`` now serves all requests, so a later line of such a file may find none pending.
-"""
-
 
 def line_of(step: OrderStep) -> str:
     """Return the line that stores a step in a file."""
@@ -61,9 +49,7 @@ def text_of(phrase: Phrase) -> str:
 
 
 def parse_line(line: str) -> OrderStep | None:
-    """Return the step that a line of any release stores, or None if it has no valid form."""
-    for old, new in RENAMED_CALLS.items():
-        line = line.replace(old, new)
+    """Return the step that a line stores, or None if it has no valid form."""
     sentence, *following = line.split(THEN)
     if sentence.endswith(" restarts"):  # This form may leave out its second half.
         sentence += ": and is back"
@@ -72,7 +58,7 @@ def parse_line(line: str) -> OrderStep | None:
     for kind in STEP_KINDS:
         if _regex(kind).fullmatch(sentence):
             step = _parse(kind, sentence)
-            calls = tuple(_parse_call(text) for text in following)
+            calls = tuple(_parse(PendingCall, text) for text in following)
             return replace(step, then=calls)
     return None
 
@@ -87,14 +73,6 @@ def _parse(kind: type[PhraseT], text: str) -> PhraseT:
     found = _regex(kind).fullmatch(text)
     assert found is not None, f"{text!r} is no {kind.SENTENCE!r}"
     return kind(**{name: _SYNTAX[name].read(words) for name, words in found.groupdict().items()})
-
-
-def _parse_call(text: str) -> PendingCall:
-    call = _parse(PendingCall, text)
-    if FORMER_DEVICE_CHECK not in call.name:
-        return call
-    name = call.name.replace(FORMER_DEVICE_CHECK, "_check_device")
-    return PendingCall(name, may_be_absent=True)
 
 
 @cache
@@ -214,7 +192,8 @@ _SYNTAX: Final[dict[str, _Syntax]] = {
     ),
     "has_amnesia": _flag("forgets", "remembers"),
     # Pending calls and time
-    "call": _Syntax(r".+", read=_parse_call, write=text_of),
+    "call": _nested(PendingCall, r".+"),
+    "may_be_absent": _flag(" if pending"),
     "name": _Syntax(r".+?"),
     "index": _Syntax(  # The text counts from 1, and the first of several has no number.
         r"(?: #[1-9]\d*)?",

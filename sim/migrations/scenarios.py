@@ -9,6 +9,7 @@ the mistake with its line.
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +32,17 @@ PAGES_BEFORE_FORMAT_6: Final = 4096
 """Up to format 5, the default pool had this many pages of any size."""
 
 FAILING_WRITES: Final = ("write_fail", "write_partial", "write_unsettled")
+
+RENAMED_CALLS: Final = {
+    "_fail_unconfirmed_retry": "_use_overdue",
+    "_end_announcement": "_request_overdue",
+    r"_send_computed.*?(?= \+ |$)": "_check_device if pending",
+}
+"""Patterns of the calls in earlier orders, and today's text.
+
+Before 0.5.0, each request polled the device in a call of its own. One call now serves them all, so
+a later line may find none pending.
+"""
 
 CORRECTED_PROFILES: Final = {
     "before-sglang-24772": "sglang-0.5.23+set-up-overwrites-failed",
@@ -92,6 +104,8 @@ def upgraded(source: Source, bundled: Path) -> Document:
     data = source.data if "format" in source.data else _in_format_3(source, bundled)
     if _records_failure(data) or data.get("order"):
         data = _with_writes_as_they_ended(data)
+    if isinstance(data.get("order"), list):
+        data = data | {"order": list(map(_with_todays_calls, data["order"]))}
     topology = data.get("topology", {})
     if not isinstance(topology, dict):
         return data
@@ -104,6 +118,13 @@ def upgraded(source: Source, bundled: Path) -> Document:
         if isinstance(shape, dict)
     }
     return data | {"topology": topology | pools}
+
+
+def _with_todays_calls(line: object) -> object:
+    if isinstance(line, str):
+        for pattern, today in RENAMED_CALLS.items():
+            line = re.sub(pattern, today, line)
+    return line
 
 
 def _records_failure(data: Document) -> bool:

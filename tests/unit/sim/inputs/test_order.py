@@ -121,8 +121,13 @@ def test_every_kind_of_step_has_an_example_and_an_executor():
         ("P0 goes on: P0 _send_computed #2", order.RunCall("P0", PendingCall("P0 _check_device", may_be_absent=True))),
     ],
 )  # fmt: skip
-def test_other_released_spellings_are_read(line, step):
-    assert parse_line(line) == step
+def test_other_released_spellings_are_read(line, step, tmp_path):
+    file = tmp_path / "old.toml"
+    workload = (
+        'workload = { kind = "poisson", rate_per_s = 1, input_tokens = 8, output_tokens = 1 }'
+    )
+    file.write_text(f'format = 5\ntitle = "old"\norder = ["{line}"]\n{workload}\n')
+    assert list(map(parse_line, load_scenario(file, PROTOCOL).order)) == [step]
 
 
 @pytest.mark.parametrize("line", ["", "P0 dances", "R dies", "P0 dies + ", "time passes: soon s"])
