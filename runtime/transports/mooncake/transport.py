@@ -32,7 +32,7 @@ Mooncake's limits, and how this transport handles them:
   memory. Between machines, the memory that is read must come from its fabric allocator, and
   before 0.3.15 the reader never releases its handle. From then on it unmaps a peer after an idle
   minute, so that the next request would map the whole pool again, and fail if it cannot. That is
-  turned off, since replacing the engine unmaps a peer that has gone. No GPU has been tried.
+  turned off, since replacing the engine unmaps a peer that has gone.
 """
 
 from __future__ import annotations

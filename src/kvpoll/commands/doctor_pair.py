@@ -43,7 +43,7 @@ def add(parser: argparse.ArgumentParser) -> None:
         type=float,
         help=(
             "with --pair: the most by which an answer's logprobs may differ on average "
-            f"(default: {GAP_MAX}, not tried on a GPU)"
+            f"(default: {GAP_MAX})"
         ),
     )
 
