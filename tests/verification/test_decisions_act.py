@@ -89,7 +89,7 @@ CASES = {
         [1], LATE_WRITES | {"target": "P0/tp1"}, ABORTS, topology={"prefill": {"tp": 2}}
     ),
     "deadline_clock": listed([1], LATE_WRITES, fault("clock_offset", "D0", at_s=2, offset_s=400)),
-    "peer_socket": listed([1, 1, 1], tokens=16, topology={"page_tokens": 16}),
+    "peer_socket": listed([1] * 4, LATE_WRITES, fault("pause", "P0", at_s=2, for_s=4), tokens=16),
     "staging_release": listed([1, 2], FAILED_WRITES, model={"staging_slots": 1}),
     "step_publish": listed(STEADY, tokens=512, model={"async_steps": True}),
     "lease_reaper": listed(
