@@ -39,8 +39,8 @@ test-planted: $(FULL_STAMP) $(TRANSFORMERS)/.unpacked $(call on,vllm,newest,NEED
 	@PYTHONPATH='$(abspath $(TRANSFORMERS))' $(RUN) pytest tests/engines/transformers/test_example_search.py $(ARGS)
 	@$(call on,vllm,newest,IN_ENGINE) -m pytest -s tests/engines/vllm/planted/test_cache_connectors.py $(ARGS)
 
-## test-upstream: fuzz one race in the SGLang release that had it
-test-upstream: $(call on,sglang,0.5.11 0.5.12,NEEDS)
+## test-upstream: fuzz one race in the SGLang release that had it, and run examples/fuzz-against.yml
+test-upstream: $(call on,sglang,0.5.11 0.5.12 1.0.2,NEEDS)
 	@$(call on,sglang,installed,IN_ENGINE) -m pytest -m engines tests/system/upstream $(ARGS)
 
 ## upstream: the same for five races, into reports/results/upstream.md

@@ -3,7 +3,7 @@
 import pytest
 from tools.upstream.known_bugs import BUGS, close_replayers, violations
 
-from kvpoll.fuzzing.case import Case, Engine, Request, Setup, Topology
+from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
 
 pytestmark = pytest.mark.engines
 
@@ -23,6 +23,21 @@ def test_a_write_to_pages_that_decode_has_just_allocated_is_not_late():
     setup = Setup(prefill_pages=10, decode_pages=10, slots=4, options=("late_allocation",))
     steps = (Request(1, tokens=60, answer=24), Request(2, tokens=60, answer=24))
     assert violations("sglang", "1.0.1", "mooncake", Case(steps=steps, setup=setup)) == []
+
+
+def test_mamba_states_are_cached_as_on_a_gpu():
+    steps = (
+        Request(1, tokens=70, shared=70),
+        Wait(until="answer"),
+        Request(2, tokens=70, shared=40),
+    )
+    case = Case(steps=steps, setup=Setup(options=("mamba", "prefix_cache")))
+    assert violations("sglang", "1.0.2", "mooncake", case) == []
+
+
+def test_a_retracted_request_is_computed_again_in_the_room_that_decode_chooses():
+    steps = (Request(answer=18), Wait(turns=5, until="transfer"), Fault("retract", "decode", 0.5))
+    assert violations("sglang", "1.0.2", "mooncake", Case(steps=steps)) == []
 
 
 @pytest.mark.parametrize(

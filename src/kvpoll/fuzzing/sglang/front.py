@@ -209,7 +209,8 @@ class Front:
                 self._abort(rid)
 
     def _recompute(self, rid: str, body: dict[str, Any]) -> None:
-        job = self._cluster.job_of(rid)
+        # From SGLang 1.0.2 on, decode chooses another room.
+        job = self._cluster.job_of(rid)._replace(room=body["bootstrap_room"])
         dp = body.get("routed_dp_rank")
         if dp is None:
             dp = job.room % len(self._inputs)

@@ -77,6 +77,8 @@ FIXED_RESULTS: Final[dict[str, object]] = {
     "utils.numa_utils:get_numa_node_if_available": None,
     "managers.load_snapshot:create_load_snapshot_writer": None,
     "arg_groups.mamba_hook:_platform_supports_mamba_cache_extra_buffer": True,
+    # The stub tracks states as a GPU's kernels do, but on a CPU 1.0.2 selects kernels that do not.
+    "arg_groups.overrides:supports_mamba_cache_extra_buffer": True,
 }
 """Functions that concern the real machine or process, and what they return here."""
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 class Transfers:
     """Follows the first sender or receiver of each request.
 
-    A retracted request gets another pair in the same room, whose polls are not followed.
+    A retracted request gets another pair, whose polls are not followed.
 
     arriving: the job that the scheduler is adding to its queue, until that has a transfer.
     """
