@@ -145,8 +145,11 @@ def run_on(engine, folders, arguments):
 @functools.cache
 def compile_release(engine, release):
     """Play one request, so that no measurement pays for compiling the engine."""
+    # With this option, SGLang also builds its C++ extension.
+    setup = {"options": ["decode_offload"] if engine == "sglang" else []}
+    saved = {"kvpoll_fuzz": 6, "case": {"setup": setup, "steps": [{"step": "request"}]}}
     with tempfile.NamedTemporaryFile("w") as case:
-        print('{"kvpoll_fuzz": 6, "case": {"steps": [{"step": "request"}]}}', file=case, flush=True)
+        print(json.dumps(saved), file=case, flush=True)
         run_on(engine, [release], ["-m", "kvpoll", "fuzz", TARGETS[engine], "--replay", case.name])
 
 
