@@ -232,6 +232,8 @@ def with_tables(page, results):
         if change.kind == "harmless":
             titles = "; ".join(title for _, _, title in result["differences"])
             lines.append(row(change, titles or "none", result))
+    if missing := [change.title for change in CHANGES if change not in (c for c, _ in measured)]:
+        lines += ["", "## Not measured", "", *(f"- {title}" for title in missing)]
     head, tail = page.partition(BEGIN)[0], page.partition(END)[2]
     return "\n".join([head + BEGIN, "", *lines, "", END + tail])
 
