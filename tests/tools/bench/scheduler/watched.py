@@ -26,6 +26,12 @@ class WatchedCalls:
         self._create = points[hooks.CREATE_SENDER if side == "prefill" else hooks.CREATE_RECEIVER]
         self._release = points[hooks.RELEASE_KV]
         self._requests = {}
+        # The watcher's thread samples the scheduler, which always has a batch here.
+        self._queue = SimpleNamespace(
+            scheduler=SimpleNamespace(
+                cur_batch_for_debug=object(), last_batch=None, forward_ct=0, _engine_paused=False
+            )
+        )
 
     def creation_of(self, transfer):
         room = transfer.bootstrap_room
@@ -34,7 +40,8 @@ class WatchedCalls:
         )
         self._requests[transfer] = request
         entry = SimpleNamespace(req=request, kv_receiver=transfer)
-        return self._create, lambda queue, request: entry, None, request
+        self._queue.scheduler.forward_ct += 1
+        return self._create, lambda queue, request: entry, self._queue, request
 
     def release_of(self, transfer):
         return self._release, lambda request: None, self._requests.pop(transfer)
