@@ -66,6 +66,26 @@ def test_a_hang_is_an_outage_although_prefill_uses_most_of_the_clients_patience(
     assert outages(play.report(45)) == [("completion-lost", 6, True)]
 
 
+@pytest.mark.parametrize("look_s", [1.0, 9.0])
+@pytest.mark.parametrize(
+    ("stuck", "cause"), [("transfer", "transfer-stalled"), ("completion", "completion-lost")]
+)
+def test_reads_that_stay_stuck_after_their_clients_have_left_are_an_outage(
+    stuck, cause, look_s, tmp_path
+):
+    play = warmed(VllmPlay, tmp_path)
+    play.add(4.0, play.state(play.prefill, "computing", 60))
+    play.requests(5.0, 2.0, 5, play.request, stuck, 5, compute_s=4.7)
+    assert outages(play.report(45, look_s)) == [(cause, 5, True)]
+
+
+def test_reads_that_never_end_are_no_outage_once_the_pair_has_served_again(tmp_path):
+    play = warmed(VllmPlay, tmp_path)
+    play.requests(5.0, 1.0, 6, play.request, "transfer", 4)
+    play.requests(16.0, 1.0, 1, play.request)
+    assert play.report(70).verdict == "holds"
+
+
 @BOTH
 def test_a_batch_of_long_prompts_whose_transfers_take_seconds_is_no_outage(kind, tmp_path):
     play = warmed(kind, tmp_path)
@@ -255,6 +275,8 @@ def test_a_pair_that_is_idle_or_has_stopped_gives_no_alarm(kind, case, tmp_path)
 def test_an_outage_needs_several_requests_and_time(kind, apart_s, count, patience_s, tmp_path):
     play = warmed(kind, tmp_path)
     play.requests(5.0, apart_s, count, play.request, "transfer", patience_s)
+    if kind is VllmPlay and patience_s == 15:  # Its reads would stay stuck, which is not short.
+        play.requests(24.0, 1.0, 1, play.request)
     assert play.report(55).verdict == "holds"
 
 

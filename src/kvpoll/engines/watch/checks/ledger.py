@@ -209,8 +209,15 @@ class Ledger:
         rank = rank_of(leg)
         at = Moment(rank, due.t - GRACE_S)
         legs = _begun(request.decode, at) or request.prefill
-        if leg is not legs[0] or at.t > rank.t or not any(_waits(each, at) for each in legs):
+        if leg is not legs[0] or at.t > rank.t:
             return []
+        if not any(_waits(each, at) for each in legs):
+            # The first sign of progress ends these looks, so a read without an end does no harm.
+            is_left = stalls.is_left_read(leg)
+            seen = self._starved(request, self._sides(request), at) if is_left else []
+            if seen:
+                self._queue(rank, due.t + LOOK_S, request, leg)
+            return seen
         self._queue(rank, due.t + LOOK_S, request, leg)
         if leg.role == "sender" and stalls.is_unclaimed(leg, at):
             for decode in causes.suspended(rank.peers, at):
@@ -335,7 +342,7 @@ def _take_due(queues: dict[Rank, list[Due]], is_final: bool) -> Iterator[Due]:
         now_t = math.inf if is_final or not queue else _read_t(rank)
         while queue and queue[0].t <= now_t:
             due = heapq.heappop(queue)
-            if not due.request.is_concluded:
+            if not due.request.is_concluded or (due.waiter and stalls.is_left_read(due.waiter)):
                 yield due
 
 

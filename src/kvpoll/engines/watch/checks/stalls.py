@@ -71,11 +71,18 @@ def starved(sides: Sides, at: Moment) -> Starved | None:
     """Return how a request has waited in vain up to this moment, if it has."""
     legs = sides.decode or sides.prefill
     leg = next((leg for leg in legs if not _has_succeeded(leg, at)), None)
-    if leg is None or leg.admitted is None or any(_has_failed(each, at) for each in legs):
+    if leg is None or leg.admitted is None:
         return None
     rank = rank_of(leg)
     at = Moment(rank, at.on(rank))
-    blame = _of_decode(sides, leg, at) if sides.decode else _of_prefill(leg, at)
+    is_left = is_left_read(leg) and leg.ended_t < at.t
+    if is_left and not leg.posted_t <= leg.settled_t <= at.t:
+        # The abort also ends prefill's lease, which would later look like a read that is done.
+        blame = _of_decode(sides, leg, causes.end_of(leg))
+    elif any(_has_failed(each, at) for each in legs):
+        return None
+    else:
+        blame = _of_decode(sides, leg, at) if sides.decode else _of_prefill(leg, at)
     if blame is None:
         return None
     # Events may be missing, or the rank could not have noticed an arrival.
@@ -84,6 +91,8 @@ def starved(sides: Sides, at: Moment) -> Starved | None:
     alive_t, last_t = rank.work.alive.around(at.t)
     arrived_t = min(causes.began_of(each).on(rank) for each in (leg, *sides.prefill))
     waits_t = max(arrived_t, blame.since_t - EARLIER_S)
+    if is_left and leg.ended_t < waits_t + IN_VAIN_S:
+        return None
     began_t = max(waits_t, gap_t, alive_t, rank.since_t, _progress_t(blame.signs, at))
     if min(at.t, last_t) < max(began_t + IN_VAIN_S, blame.since_t + STUCK_S):
         return None
@@ -93,6 +102,14 @@ def starved(sides: Sides, at: Moment) -> Starved | None:
             return None
         at = Moment(rank, min(at.t, began_t + STALL_S / (REQUESTS - 1)))
     return Starved(blame.cause, Moment(rank, began_t), at, blame.signs)
+
+
+def is_left_read(leg: Transfer) -> bool:
+    """Return whether vLLM's decode has ended a request after posting its read, which goes on.
+
+    A busy prefill may leave a request too little of its client's patience to show a stall.
+    """
+    return leg.rank.header.pulls and leg.end == "Failed" and leg.posted_t <= leg.ended_t
 
 
 def _has_succeeded(leg: Transfer, at: Moment) -> bool:
