@@ -26,8 +26,11 @@ class Edges(NamedTuple):
 def edges_of(role: Role, states: tuple[str, ...]) -> Edges:
     """Return the graph of one of a role's machines, with the reachable states only.
 
-    states: ``role.states`` for its poll, or ``role.leases``.
+    states: ``role.states`` for its poll with any substates, or ``role.leases``.
     """
+    is_poll = states is role.states
+    if is_poll:
+        states = (*states, *role.declared.substates)
     edges = Edges(states, role.terminal, moves={}, stays={})
     for trigger, sources, row in role.lines():
         moves_other_machine = row.to and row.to not in states
@@ -38,7 +41,7 @@ def edges_of(role: Role, states: tuple[str, ...]) -> Edges:
             # moves because of the other's state.
             if trigger not in role.leases:
                 _add(edges, source, row.to, trigger, row.guards)
-            elif states is role.states:
+            elif is_poll:
                 _add(edges, source, row.to, f"lease {trigger}", row.guards)
             else:
                 _add(edges, trigger, row.to, f"poll {source}", row.guards)

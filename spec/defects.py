@@ -11,18 +11,22 @@ removed just before it, or else goes first in its cell; without guards it overri
 ``decisions`` and ``numbers`` override the reference's values. A role's ``states`` and ``leases``,
 and the top-level ``causes``, declare states and failure causes that only this defect has. ``hooks``
 names Python classes (``sim/hooks``), which only the user can load. A quoted row that has
-been edited since is migrated (``migrations.rows``).
+been edited since is migrated (``migrations.rows``). ``declarations.py`` reads the substates,
+timers, variables and messages that a defect may add to the sender and the receiver.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.spec import declarations
+from kvpoll.spec.declarations import NOTHING, SENDS_DECLARED, Declarations, Message
+from kvpoll.spec.declared_rows import problems_with
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.rows import POSITION, Line, Row, read_lines
 from kvpoll.spec.source import BadInput, Place, Source
@@ -39,8 +43,8 @@ from kvpoll.spec.tables import (
 
 SHIPPED: Final = Path(__file__).with_name("defects")
 
-FORMATS: Final = (1, 2)
-"""The values of the optional key ``format``. The second format adds ``needs``."""
+FORMATS: Final = (1, 2, 3)
+"""The values of the optional key ``format``. The second adds ``needs``, the third declarations."""
 
 _KEYS = {
     "format": int,
@@ -52,6 +56,7 @@ _KEYS = {
     "decisions": dict,
     "numbers": dict,
     "hooks": list,
+    "messages": dict,
 }
 
 
@@ -65,6 +70,7 @@ class Defect:
     places: "file:line" of each value, each role and the title.
     entry: the raw TOML table.
     file: its path, with "#NAME" if the file holds several defects.
+    declared: per role, the words that it declares, if any.
     """
 
     name: str
@@ -77,6 +83,25 @@ class Defect:
     places: Mapping[str, str]
     entry: Mapping[str, Any]
     file: str
+    declared: Mapping[str, Declarations] = field(default_factory=dict)
+
+    @property
+    def durations_s(self) -> dict[str, float]:
+        """Return how long each declared timer lasts, by the name of its setting."""
+        return {
+            timer.lasts: self.entry[role]["timers"][name]["lasts_s"]
+            for role, declared in self.declared.items()
+            for name, timer in declared.timers.items()
+        }
+
+    @property
+    def messages(self) -> dict[str, Message]:
+        """Return the declared messages by name."""
+        return {
+            name: message
+            for declared in self.declared.values()
+            for name, message in declared.received.items()
+        }
 
     @property
     def hooks(self) -> tuple[str, ...]:
@@ -116,34 +141,30 @@ def read_defect(
     if entry.get("format", 1) not in FORMATS:
         raise source.error(
             (*place, "format"),
-            f"unknown defect format {entry['format']!r}; this kvpoll reads format = 1 or 2",
+            f"unknown defect format {entry['format']!r}; this kvpoll reads format = 1 to 3",
         )
     source.require_known(place, entry, (*_KEYS, *roles), "key or role")
     forms = _KEYS | dict.fromkeys(roles, dict)
     source.require_forms(place, entry, forms, needed=("title",), what=f"defect {name!r}")
     source.require_known((*place, "breaks"), entry.get("breaks", ()), INVARIANTS, "invariant")
 
-    changed_roles = [key for key in entry if key in roles]
+    messages = declarations.read_messages(source, (*place, "messages"), entry.get("messages", {}))
+    tables = {key: table for key, table in entry.items() if key in roles}
+    if messages:
+        tables |= {role: entry.get(role, {}) for role in declarations.ROLES}
     lines: dict[str, list[tuple[str, Line]]] = {}
     added_states = {}
-    for role in changed_roles:
-        table = entry[role]
-        forms = dict.fromkeys(("states", "leases", PAIRS, *roles[role].facts), list)
-        source.require_forms((*place, role), table, forms)
-        new_states = tuple(table.get("states", ()))
-        new_leases = tuple(table.get("leases", ()))
-        added_states[role] = new_states, new_leases
-        states = roles[role].states + new_states
-        leases = roles[role].leases + new_leases
-        facts = [key for key in table if key not in ("states", "leases")]
-        for fact in facts:
-            for line in read_lines(source, (*place, role, fact), table[fact], defect=name):
-                if not line.sign:
-                    raise source.error(line.place, "a defect row must begin with + or -")
-                check_line(source, line, fact, states, leases, actions)
-                lines.setdefault(role, []).append((fact, line))
+    declared = {}
+    for role, table in tables.items():
+        words = _read_declarations(source, (*place, role), table, roles[role], messages)
+        if words:
+            declared[role] = words
+        added_states[role] = tuple(table.get("states", ())), tuple(table.get("leases", ()))
+        extended = _extended(roles[role], *added_states[role], words)
+        if rows := list(_read_rows(source, (*place, role), table, extended, actions, name)):
+            lines[role] = rows
 
-    places = {key: source.where((*place, key)) for key in ("title", "hooks", *changed_roles)}
+    places = {key: source.where((*place, key)) for key in ("title", "hooks", *tables)}
     for section in ("decisions", "numbers"):
         for key in entry.get(section, ()):
             places[key] = source.where((*place, section, key))
@@ -158,7 +179,73 @@ def read_defect(
         places=places,
         entry=entry,
         file=f"{source.name}#{name}" if place else source.name,
+        declared=declared,
     )
+
+
+def _read_declarations(
+    source: Source,
+    place: Place,
+    table: Mapping[str, Any],
+    role: Role,
+    messages: Mapping[str, Message],
+) -> Declarations:
+    """Check the keys under one role, and return what they and the messages declare for it."""
+    forms: dict[str, type] = dict.fromkeys(("states", "leases", PAIRS, *role.facts), list)
+    if role.name not in declarations.ROLES:
+        for key in sorted(declarations.FORMS.keys() & table.keys()):
+            problem = f"only the sender and the receiver can have {key}; move them there"
+            raise source.error((*place, key), problem)
+        source.require_forms(place, table, forms)
+        return NOTHING
+
+    words = declarations.of_messages(role.name, messages)
+    for name, message in words.sent.items():
+        if (fact := declarations.fact_of(name)) in table:
+            problem = f"{name} goes to the {message.to}; move these rows there, or change its `to`"
+            raise source.error((*place, fact), problem)
+    forms |= declarations.FORMS | dict.fromkeys(words.facts, list)
+    source.require_forms(place, table, forms)
+    states = (*role.states, *role.leases, *table.get("states", ()), *table.get("leases", ()))
+    facts = (*role.facts, *words.facts)
+    return words | declarations.read_declarations(source, place, table, states, facts)
+
+
+def _extended(
+    role: Role, states: tuple[str, ...], leases: tuple[str, ...], declared: Declarations
+) -> Role:
+    """Return a role with more states, leases and words, but no rows for them."""
+    role = dataclasses.replace(role, states=role.states + states, leases=role.leases + leases)
+    if not declared:
+        return role
+    facts = {fact: f"{name} has come; detail: index" for fact, name in declared.facts.items()}
+    return dataclasses.replace(
+        role,
+        facts={**role.facts, **facts},
+        optional=(*role.optional, *facts),
+        declared=role.declared | declared,
+    )
+
+
+def _read_rows(
+    source: Source,
+    place: Place,
+    table: Mapping[str, Any],
+    role: Role,
+    actions: Iterable[str],
+    defect: str,
+) -> Iterator[tuple[str, Line]]:
+    """Yield the rows under one role, each with its fact. The role has the defect's words."""
+    states = (*role.states, *role.declared.substates)
+    known_actions = (*actions, *SENDS_DECLARED)
+    for fact in [key for key in table if key == PAIRS or key in role.facts]:
+        for line in read_lines(source, (*place, fact), table[fact], defect):
+            if not line.sign:
+                raise source.error(line.place, "a defect row must begin with + or -")
+            for problem in problems_with(role.name, fact, line, role.declared):
+                raise source.error(line.place, problem)
+            check_line(source, line, fact, states, role.leases, known_actions)
+            yield fact, line
 
 
 def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
@@ -193,9 +280,18 @@ def patched(role: Role, defect: Defect, before: Sequence[Defect]) -> Role:
     place = defect.places[role.name]
     for fact in role.optional:
         cells |= complete_by_ignoring(cells, states, fact, place)
-    result = dataclasses.replace(
-        role, states=(*role.states, *states), leases=(*role.leases, *leases), cells=cells
-    )
+    declared = defect.declared.get(role.name, NOTHING)
+    for earlier in before if declared else ():
+        if shared := declared.names & earlier.declared.get(role.name, NOTHING).names:
+            problem = f"defect {earlier.name!r} declares {min(shared)!r} too; rename one of them"
+            raise BadInput(f"{place}: {problem}")
+    result = _extended(role, states, leases, declared)
+    for fact in result.declared.facts:
+        # The lease needs rows for a fact only if one of its states has any.
+        moves_lease = any((lease, fact) in cells for lease in result.leases)
+        everywhere = result.states + result.leases if moves_lease else result.states
+        cells |= complete_by_ignoring(cells, everywhere, fact, place)
+    result = dataclasses.replace(result, cells=cells)
     if gap := describe_gap(result):
         raise BadInput(f"{place}: {gap}; add a row, or mark it ignored or illegal")
     return result

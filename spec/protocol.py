@@ -15,12 +15,13 @@ import functools
 import hashlib
 import math
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from kvpoll.spec.adapters import adapter_named
+from kvpoll.spec.declarations import NOTHING, Message, duration_s
 from kvpoll.spec.defects import SHIPPED, Defect, patched, read_defect
 from kvpoll.spec.edits import Edit, outdated_cells, read_edits
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant
@@ -130,6 +131,11 @@ class Profile:
         """Return the names of the hook classes that this profile's defects need."""
         return list(dict.fromkeys(name for defect in self.defects for name in defect.hooks))
 
+    @property
+    def declared_timers(self) -> list[str]:
+        """Return the settings that give the durations of the declared timers."""
+        return [name for defect in self.defects for name in defect.durations_s]
+
     def __getitem__(self, decision: str) -> Value:
         return self.values[decision]
 
@@ -178,18 +184,25 @@ class Profile:
         roles = dict(self.roles)
         for name in defect.more:
             roles[name] = patched(roles[name], defect, self.defects)
+        settings = list(self.values) if defect.declared else []
+        for role, declared in defect.declared.items():
+            for name, timer in declared.timers.items():
+                if timer.lasts in settings:
+                    problem = f"the setting {timer.lasts} is taken; rename the timer {name!r}"
+                    raise BadInput(f"{defect.places[role]}: {problem}")
+                settings.append(timer.lasts)
         return dataclasses.replace(
             self,
             name=labelled(self.name, [defect.name]),
             defects=(*self.defects, defect),
             chosen={key: value for key, value in self.chosen.items() if key not in defect.values},
-            values={**self.values, **defect.values},
+            values={**self.values, **defect.durations_s, **defect.values},
             roles=roles,
         )
 
     def timers_s(self, role: str) -> dict[str, float]:
         """Return the duration of each timer of the "sender" or the "receiver", in seconds."""
-        return {name: self.number(timer.lasts) for name, timer in TIMERS[role].items()}
+        return {name: self.number(timer.lasts) for name, timer in self.roles[role].timers.items()}
 
     @property
     def waits_s(self) -> list[float]:
@@ -219,16 +232,34 @@ class Profile:
 
         Comments and defects outside the profile do not change it.
         """
-        rows = [
-            (role.name, *key, *(row.behaviour for row in cell))
-            for role in self.roles.values()
-            for key, cell in role.cells.items()
-        ]
         values = [
             (name, value) for name, value in self.values.items() if self.engine.get(name) != value
         ]
         values += [("hooks", name) for name in self.hooks]
-        return hashlib.sha256(repr((sorted(rows), sorted(values))).encode()).hexdigest()[:12]
+        return _digest_of((self._tables, sorted(values)))
+
+    @functools.cached_property
+    def own_tables(self) -> str:
+        """Return a hash of the rows and declared words, or "" unless a user's defect has any.
+
+        Two ranks work together only if theirs are equal. Durations may differ.
+        """
+        has_own = any(defect.more and not defect.is_shipped for defect in self.defects)
+        return _digest_of(self._tables) if has_own else ""
+
+    @property
+    def _tables(self) -> list[tuple[object, ...]]:
+        roles = self.roles.values()
+        rows = sorted(
+            (role.name, *key, *(row.behaviour for row in cell))
+            for role in roles
+            for key, cell in role.cells.items()
+        )
+        return [*rows, *((role.name, role.declared.meaning) for role in roles if role.declared)]
+
+
+def _digest_of(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
 
 
 @dataclass(frozen=True)
@@ -262,6 +293,12 @@ class Protocol:
         """Return the tables of the reference, by role."""
         return self.profiles[REFERENCE].roles
 
+    @property
+    def messages(self) -> dict[str, Message]:
+        """Return the messages that the known defects declare."""
+        defects = self.defects.values()
+        return {name: each for defect in defects for name, each in defect.messages.items()}
+
     def profile(self, label: str, adapter: str = "") -> Profile:
         """Return the profile for a label such as "reference" or "reference+DEFECT,NAME=VALUE".
 
@@ -286,9 +323,10 @@ class Protocol:
         values = values or {}
         present = {defect.name for defect in profile.defects}
         profile = profile.with_defects(self.defect(name) for name in defects if name not in present)
-        if not all(self._is_setting(key, given) for key, given in values.items()):
+        timers = profile.declared_timers
+        if not all(key in timers or self._is_setting(key, given) for key, given in values.items()):
             profile, values = self._with_rules(profile, values)
-        settings = {key: self.value(key, given) for key, given in values.items()}
+        settings = {key: self.value(key, given, timers) for key, given in values.items()}
         changes = {key: value for key, value in settings.items() if profile.values[key] != value}
         return profile.with_values(changes)
 
@@ -397,13 +435,21 @@ class Protocol:
             line.row for defect in self.defects.values() for _, line in defect.lines.get(role, ())
         ]
         rows += [row for edit in self.edits if edit.role == role for row in edit.was]
-        return {word for row in rows for word in WORDS[kind](row)}
+        declared = [defect.declared.get(role, NOTHING) for defect in self.defects.values()]
+        of_one_defect = {word for words in declared for word in words.words(kind)}
+        return {word for row in rows for word in WORDS[kind](row)} - of_one_defect
 
     def _check_words(self, source: Source, defect: Defect) -> None:
         """Raise BadInput for a word that no known row uses, because no code implements it."""
-        for role, lines in defect.lines.items():
+        for role in defect.more:
+            lines = defect.lines.get(role, ())
             for kind, words in WORDS.items():
                 known = self.words_of(role, kind)
+                for word in defect.declared.get(role, NOTHING).words(kind):
+                    if word in known:
+                        problem = f"a declared name gives the {kind} {word}, which exists already"
+                        raise BadInput(f"{defect.places[role]}: {problem}; choose another name")
+                    known.add(word)
                 if kind == "cause":
                     known.update(defect.entry.get("causes", ()))
                 for _, line in lines:
@@ -418,15 +464,18 @@ class Protocol:
                     values[key] = self.value(key, given)
         return values
 
-    def value(self, name: str, given: object) -> Value:
-        """Validate and convert the value of a decision, timeout or limit. Raises BadInput."""
+    def value(self, name: str, given: object, timers: Collection[str] = ()) -> Value:
+        """Validate and convert the value of a decision, timeout or limit. Raises BadInput.
+
+        timers: further settings, which are the durations of declared timers.
+        """
         if name in self.decisions:
             answers = self.decisions[name].answers
             if given not in answers:
                 raise BadInput(f"{name} cannot be {given!r}{nearest(given, answers)}")
             return str(given)
-        if name not in self.numbers:
-            known = (*self.decisions, *self.numbers)
+        if name not in self.numbers and name not in timers:
+            known = (*self.decisions, *self.numbers, *timers)
             raise BadInput(f"unknown decision or number {name!r}{nearest(name, known)}")
         try:
             number = float(str(given))
@@ -434,6 +483,8 @@ class Protocol:
             number = math.nan
         if not 0 <= number < math.inf:
             raise BadInput(f"{name} must be a non-negative number, got {given!r}")
+        if name in timers:
+            duration_s(name, number)
         return int(number) if number.is_integer() else number
 
     def sound(self, profile: Profile) -> Profile:

@@ -13,8 +13,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from kvpoll.spec.declarations import NOTHING, Declarations
 from kvpoll.spec.rows import IGNORED, Actions, Line, Row, read_effects, read_lines
 from kvpoll.spec.source import Place, Source
+from kvpoll.spec.timers import TIMERS, Timer
 from kvpoll.spec.vocabulary import UNPOLLED
 
 Key = tuple[str, str]
@@ -37,6 +39,7 @@ class Role:
     stale: fact name -> the reply if the fact is addressed to an incarnation that has ended.
     optional: facts that are ignored wherever no row matches, even in states that a defect adds, so
         that a defect written before the fact existed still loads.
+    declared: the words that defects have added. A substate has cells, but is not in ``states``.
     """
 
     name: str
@@ -48,6 +51,16 @@ class Role:
     stale: Mapping[str, Actions]
     cells: Cells
     optional: tuple[str, ...] = ()
+    declared: Declarations = NOTHING
+
+    @functools.cached_property
+    def timers(self) -> Mapping[str, Timer]:
+        """Return the timers of a room: the built-in ones, and then the declared ones."""
+        return {**TIMERS.get(self.name, {}), **self.declared.timers}
+
+    def poll_of(self, state: str) -> str:
+        """Return the poll of a substate. Any other state stands for itself."""
+        return self.declared.substates.get(state, state)
 
     @functools.cached_property
     def guard_names(self) -> frozenset[str]:
@@ -63,8 +76,14 @@ class Role:
         )
 
     def rows(self, state: str, heard: str) -> tuple[Row, ...]:
-        """Return the reachable rows of a cell, which end with the first one without guards."""
+        """Return the reachable rows of a cell, which end with the first one without guards.
+
+        A substate's own rows are followed by those of its poll, which leave it only with the poll.
+        """
         rows = self.cells.get((state, heard), ())
+        if (poll := self.poll_of(state)) != state:
+            inherited = self.cells.get((poll, heard), ())
+            rows += tuple(row._replace(to="") if row.to == poll else row for row in inherited)
         for index, row in enumerate(rows):
             if not row.guards:
                 return rows[: index + 1]
@@ -73,7 +92,13 @@ class Role:
     def lines(self) -> Iterator[tuple[str, tuple[str, ...], Row]]:
         """Yield each distinct row as (its fact or lease, the states that have it, the row)."""
         found: dict[tuple[str, Row], list[str]] = {}
-        for state, trigger in self.cells:
+        inherited = [
+            (substate, trigger)
+            for substate, poll in self.declared.substates.items()
+            for state, trigger in self.cells
+            if state == poll
+        ]
+        for state, trigger in dict.fromkeys((*self.cells, *inherited)):
             for row in self.rows(state, trigger):
                 found.setdefault((trigger, row), []).append(state)
         yield from ((trigger, tuple(states), row) for (trigger, row), states in found.items())

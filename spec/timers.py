@@ -7,15 +7,21 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
-Limited = Literal["request", "announcement", "writers", "record"]
+Limited = Literal["request", "announcement", "writers", "record", "nothing"]
 
 
 class Timer(NamedTuple):
-    """Declares one timer of a room."""
+    """Declares one timer of a room. Only a defect's timers have the last two fields.
+
+    during: the timer starts when a room enters these states, and stops when it leaves them.
+    renewed_by: the facts whose rows must restart it, which the proof checks.
+    """
 
     lasts: str
     limits: Limited
     doubts_route: bool = False
+    during: tuple[str, ...] = ()
+    renewed_by: tuple[str, ...] = ()
 
 
 _ENTRIES: Final = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))

@@ -55,6 +55,9 @@ smaller machines in ``roles.py`` use the same interpreter, without identity or l
 complete the protocol: *attempt* decides which attempt a message or call is about, and *ending* who
 must still learn that a request has ended.
 
+A defect may declare more words (``declared.py``). A room in a *substate* tries that one's rows
+before its poll's, and a declared timer starts and stops with the states that it names.
+
 Terms
 -----
 * An *attempt* is one try at a room, such as a retry. An *epoch* identifies one run of a process.
@@ -79,14 +82,15 @@ lock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.rows import ILLEGAL, Row
+from kvpoll.spec.rows import ILLEGAL, WORDS, Row
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Poll
+from kvpoll.statemachine import declared
 from kvpoll.statemachine.decisions import believes_in_attempts
 from kvpoll.statemachine.states import Local
 from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES, holds, observe
@@ -174,7 +178,12 @@ class Machine:
         self.fired: set[Row] = set()
         self._taken: dict[tuple[Any, str, Any], tuple[Any, Actions]] = {}
         self._choices: dict[tuple[Any, str], list[Choice]] = {}
-        _check_names(self.role)
+        self._guards = GUARDS
+        self._updates = UPDATES
+        if self.role.declared:
+            self._guards = GUARDS | declared.guards_of(self.role.declared)
+            self._updates = UPDATES | declared.updates_of(self.role.declared)
+        _check_names(self.role, self._guards, self._updates)
 
     def step(self, state: Any, fact: str, detail: Any = None) -> tuple[Any, Actions]:
         """Return the next state and the actions, each as (name, argument). Raises IllegalFact."""
@@ -226,31 +235,42 @@ class Machine:
 
     def _step(self, state: Any, fact: str, detail: Any) -> tuple[Any, Actions]:
         """Compute a step: first the poll, then the lease, then the rows for pairs of the two."""
-        after, actions = self._take(state, state[0], fact, detail)
         if not self.role.leases:
-            return after, actions
+            return self._take(state, state[0], fact, detail)
 
+        after, actions = self._take(state, state.substate or state.poll, fact, detail)
         if (after.lease, fact) in self.role.cells:
             after, lease_actions = self._take(after, after.lease, fact, detail)
             actions += lease_actions
 
         rows_taken = 0
-        while (row := self._row((after.poll, after.lease), after, detail)) is not None:
+        while found := self._find(after.substate or after.poll, after.lease, after, detail):
+            row, is_inherited = found
             rows_taken += 1
             if rows_taken > PAIRS_LIMIT:
                 raise BadInput(
                     f"{row.place}: rows of pairs never come to rest "
                     f"from {after.poll} with {after.lease}"
                 )
-            after, pair_actions = self._apply(row, after, fact, detail)
+            after, pair_actions = self._follow(row, is_inherited, after, fact, detail)
             actions += pair_actions
+        if self.role.declared.timers:
+            actions = self._with_timers(actions, state, after)
         return after, actions
+
+    def _with_timers(self, actions: Actions, before: Local, after: Local) -> Actions:
+        """Start the timers whose states a step has entered, and stop those that it has left."""
+        ran = declared.running_timers(self.role.declared, before)
+        run = declared.running_timers(self.role.declared, after)
+        starts = [("ArmDeadline", name) for name in run if name not in ran]
+        stops = [("CancelDeadline", name) for name in ran if name not in run]
+        return (*starts, *actions, *stops)
 
     def _take(self, state: Any, source: str, fact: str, detail: Any) -> tuple[Any, Actions]:
         """Apply a fact to the poll or the lease, whichever is in the state named ``source``."""
-        row = self._row((source, fact), state, detail)
-        if row is not None and row.end != ILLEGAL:
-            return self._apply(row, state, fact, detail)
+        found = self._find(source, fact, state, detail)
+        if found is not None and found[0].end != ILLEGAL:
+            return self._follow(*found, state, fact, detail)
 
         role = self.role.name
         error = IllegalFact(role, str(state[0]), fact)
@@ -264,11 +284,28 @@ class Machine:
                     )
         raise error
 
+    def _find(self, source: str, trigger: str, state: Any, detail: Any) -> tuple[Row, bool] | None:
+        """Return the row that applies, and whether a substate has inherited it from its poll."""
+        row = self._row((source, trigger), state, detail)
+        is_inherited = row is None and source in self.role.declared.substates
+        if is_inherited:
+            row = self._row((state.poll, trigger), state, detail)
+        return None if row is None else (row, is_inherited)
+
+    def _follow(
+        self, row: Row, is_inherited: bool, state: Any, fact: str, detail: Any
+    ) -> tuple[Any, Actions]:
+        """Apply a row. One of the poll that leads to that poll keeps the substate."""
+        after, actions = self._apply(row, state, fact, detail)
+        if is_inherited and row.to == state.poll:
+            after = after._replace(substate=state.substate)
+        return after, actions
+
     def _row(self, key: tuple[str, str], state: Any, detail: Any) -> Row | None:
         """Return the first row of a cell whose guards hold."""
         for row in self.role.cells.get(key, ()):
             try:
-                if not row.guards or holds(row, state, detail, self.profile):
+                if not row.guards or holds(row, state, detail, self.profile, self._guards):
                     if row.defect:
                         self.fired.add(row)
                     return row
@@ -280,14 +317,18 @@ class Machine:
         """Run a row's updates, keep the first failure cause, and enter the row's target state."""
         try:
             for name in row.updates:
-                state = UPDATES[name](state, detail)
+                state = self._updates[name](state, detail)
         except (TypeError, ValueError):
             raise _detail_error(row, fact, detail) from None
         if row.cause and state.cause is None:
             state = state._replace(cause=_cause(row.cause, fact, detail))
-        if row.to:
-            field = "lease" if row.to in self.role.leases else state._fields[0]
-            state = state._replace(**{field: row.to})
+        if row.to in self.role.leases:
+            state = state._replace(lease=row.to)
+        elif row.to and self.role.declared.substates:
+            poll = self.role.poll_of(row.to)
+            state = state._replace(poll=poll, substate="" if poll == row.to else row.to)
+        elif row.to:
+            state = state._replace(**{state._fields[0]: row.to})
         return state, tuple([(name, _argument(words, detail)) for name, words in row.actions])
 
 
@@ -481,16 +522,15 @@ def _argument(words: tuple[str, ...], detail: Any) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-def _check_names(role: Role) -> None:
+def _check_names(role: Role, guards: Mapping[str, object], updates: Mapping[str, object]) -> None:
     """Raise BadInput if a row names a guard or an update that ``words.py`` lacks."""
     # Every rank builds its machines, so the rows are searched only to name the one that is wrong.
-    if role.guard_names <= GUARDS.keys() and role.update_names <= UPDATES.keys():
+    if role.guard_names <= guards.keys() and role.update_names <= updates.keys():
         return
     for rows in role.cells.values():
         for row in rows:
-            guards = [guard.removeprefix("not ") for guard in row.guards]
-            for kind, names, known in (("guard", guards, GUARDS), ("update", row.updates, UPDATES)):
-                for name in names:
+            for kind, known in (("guard", guards), ("update", updates)):
+                for name in WORDS[kind](row):
                     if name not in known:
                         raise BadInput(
                             f"{row.place}: unknown {kind} {name!r}{nearest(name, known)}"

@@ -6,10 +6,12 @@ Senders and receivers are rooms (``machine.py``). Every other state is a small t
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.rows import Row
+from kvpoll.spec.source import BadInput
+from kvpoll.spec.vocabulary import Poll
 from kvpoll.statemachine.decisions import check
 from kvpoll.statemachine.machine import Machine, RoomMachine, StepFilter
 from kvpoll.statemachine.states import (
@@ -44,13 +46,14 @@ class Machines:
     """Holds every machine of one profile, as attributes named after their roles.
 
     heeds: see ``RoomMachine``. Raises BadInput if the protocol has a decision that no code
-        implements.
+        implements, or a room can reach a state that no engine can poll.
     """
 
     def __init__(
         self, protocol: Protocol, profile: Profile, heeds: StepFilter | None = None
     ) -> None:
         check(protocol)
+        _check_polls(profile)
         self.profile = profile
         self.sender = RoomMachine("sender", profile, heeds)
         self.receiver = RoomMachine("receiver", profile, heeds)
@@ -72,3 +75,15 @@ class Machines:
     def fired(self) -> set[Row]:
         """Return the rows of defects that any of the machines has taken."""
         return {row for machine in self._all for row in machine.fired}
+
+
+def _check_polls(profile: Profile) -> None:
+    for defect in profile.defects:
+        for role in ("sender", "receiver") & defect.lines.keys():
+            states, _ = defect.more[role]
+            for _, line in defect.lines[role]:
+                if line.row.to in states and line.row.to not in get_args(Poll):
+                    raise BadInput(
+                        f"{line.row.place}: an engine cannot poll {line.row.to}; declare it as a "
+                        f'substate instead, as in substates.{line.row.to} = "WaitingForInput"'
+                    )

@@ -6,6 +6,9 @@ from typing import Any, NamedTuple
 
 from kvpoll.spec.vocabulary import Lease, Poll
 
+Variables = tuple[tuple[str, int], ...]
+"""Lists declared variables that are not 0, as (name, value) in the order of their names."""
+
 
 class Local(NamedTuple):
     """Holds the state of a room, apart from its identity.
@@ -24,6 +27,7 @@ class Local(NamedTuple):
     cleared: the scheduler has finished with the room.
     asked: the peers whose abort awaits an acknowledgement.
     cause: the first failure cause.
+    substate, counts, sets: what a defect declares (``declared.py``). Flags are among the counts.
     """
 
     poll: Poll = "Absent"
@@ -38,6 +42,9 @@ class Local(NamedTuple):
     cleared: bool = False
     asked: int = 0
     cause: str | None = None
+    substate: str = ""
+    counts: Variables = ()
+    sets: Variables = ()
 
 
 class Registration(NamedTuple):

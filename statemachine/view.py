@@ -185,16 +185,17 @@ def _transitions(view: View) -> Iterator[dict[str, Any]]:
 def _targets(role: Role, state: str, fact: str, moves_lease: bool) -> dict[str, tuple[str, ...]]:
     """Return the states to which a fact may lead, each with the guards to show."""
     # The rows are reversed so that the first row for a target provides its guards.
-    rows = reversed(role.rows(state, fact))
-    direct = {row.to or state: row.guards for row in rows if not row.end}
+    sources = [each for each in (state, *role.declared.substates) if role.poll_of(each) == state]
+    rows = reversed([row for source in sources for row in role.rows(source, fact)])
+    direct = {role.poll_of(row.to) or state: row.guards for row in rows if not row.end}
     if not direct and not moves_lease:
         return {}
     through_pairs = {}
     for poll, lease in role.cells:
-        if lease in role.leases and poll in (state, *direct):
+        if lease in role.leases and role.poll_of(poll) in (state, *direct):
             for row in role.rows(poll, lease):
-                if row.to in role.states:
-                    through_pairs[row.to] = row.guards
+                if role.poll_of(row.to) in role.states:
+                    through_pairs[role.poll_of(row.to)] = row.guards
     return {state: (), **through_pairs, **direct}
 
 

@@ -107,12 +107,15 @@ def observe(detail: object, name: str) -> bool:
     return hasattr(type(detail), name) and bool(getattr(detail, name))
 
 
-def holds(row: Row, state: object, detail: object, profile: Profile) -> bool:
-    """Return whether all guards of the row hold."""
+def holds(
+    row: Row, state: object, detail: object, profile: Profile, guards: Guards[Any] | None = None
+) -> bool:
+    """Return whether all guards of the row hold. guards: by default, the built-in ones."""
+    guards = guards or GUARDS
     for guard in row.guards:
         name = guard.removeprefix("not ")
         must_hold = name == guard
-        if bool(GUARDS[name](state, detail, profile)) != must_hold:
+        if bool(guards[name](state, detail, profile)) != must_hold:
             return False
     return True
 
@@ -121,7 +124,8 @@ def _observer(name: str) -> Callable[[object, object, Profile], bool]:
     return lambda state, detail, _: observe(detail, name)
 
 
-def _timer_is(name: str) -> Callable[[object, object, Profile], bool]:
+def timer_is(name: str) -> Callable[[object, object, Profile], bool]:
+    """Build the guard that holds when this timer has expired."""
     return lambda state, expired, _: expired == name
 
 
@@ -230,7 +234,7 @@ _ROOM_GUARDS: Final[Guards[Local]] = {
     "memory_is_back": lambda state, *_: state.lease not in HELD,
     "was_cleared": lambda state, *_: state.cleared,
     "remembers_success": lambda state, *_: state.cause is None,
-    **{f"timer_is_{name}": _timer_is(name) for name in timers.NAMES},
+    **{f"timer_is_{name}": timer_is(name) for name in timers.NAMES},
 }
 
 _OBSERVED_GUARDS: Final[Guards[object]] = {name: _observer(name) for name in sorted(OBSERVED)}

@@ -33,9 +33,11 @@ from kvpoll.runtime.api.transfer_state import KVPoll, TransferError
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo
 from kvpoll.runtime.hosting.lookups import rank_info
+from kvpoll.runtime.hosting.releases import registered, tables_refusal
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import is_loopback, parse_address
+from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import DECLINED
@@ -102,6 +104,7 @@ class PrefillEndpoint(Endpoint):
             place=Coordinate(dp=settings.dp, cp=settings.cp, tp=settings.tp, pp=settings.pp),
             follows_room=settings.follows_room,
             dp_attention=self._has_dp_attention,
+            tables=self.profile.own_tables,
             http_port=settings.http_port,
         )
         if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
@@ -270,6 +273,9 @@ class DecodeEndpoint(Endpoint):
         if problem is not None:
             raise BadInput(f"{bootstrap}: {problem}")
         ranks = look_up_ranks(client, body, self.rank.config, self._allowed)
+        for rank in ranks.values():
+            if problem := tables_refusal("prefill", registered(rank.features), self.profile):
+                raise BadInput(f"{bootstrap}: {escaped(problem)}")
         if threading.current_thread() is self._thread:  # It would have to receive the answers.
             return
         limit_s = self.profile.number("http_timeout_s")

@@ -38,7 +38,7 @@ from kvpoll.runtime.system.threads import Thread, starting_with
 from kvpoll.runtime.transports import listens
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
 from kvpoll.spec.protocol import Profile, Protocol, load
-from kvpoll.spec.source import BadInput
+from kvpoll.spec.source import BadInput, Source
 from kvpoll.spec.trace import NodeStarted, Pair, Stream, Violated
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.prefill.sender import Sender
@@ -143,9 +143,17 @@ class Endpoint(ABC):
     # -- construction
 
     def _load_profile(self) -> tuple[Protocol, Profile]:
-        protocol = load()
+        given = self.settings.defects
+        files = [given] if isinstance(given, str | Path) else given
+        defects = [load().read_defect(Source(Path(file))) for file in files]
+        for defect in defects:
+            if defect.hooks:
+                problem = "hooks run only in the simulator; leave them out for an endpoint"
+                raise BadInput(f"{defect.places['hooks']}: {problem}")
+        protocol = load().with_defects(defects) if defects else load()
         named = protocol.profile(self.settings.profile)
-        profile = protocol.changed(named, values=self.settings.numbers)
+        names = dict.fromkeys(defect.name for defect in defects)
+        profile = protocol.changed(named, names, self.settings.numbers)
         protocol.sound(profile)
         for text in protocol.limit_warnings(profile):
             _log.warning("%s", text)

@@ -76,6 +76,8 @@ class Settings:
 
     Protocol and diagnostics:
     * profile: the protocol variant. Keep "reference" unless you have a reason.
+    * defects: the paths of defect files that change it (docs/change.md). Ranks whose files differ
+      in rows or declared words refuse each other.
     * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in
       ``_s`` are in seconds.
     * skip_checks: with "prompt", ``publish`` needs no digest. That is safe only if no two
@@ -111,6 +113,7 @@ class Settings:
     http_port: int | None = None
     skip_checks: Sequence[str] = ()
     allowed_prefills: Sequence[str] | None = None
+    defects: Sequence[Path | str] = ()
 
 
 def resolved(settings: Settings) -> Settings:

@@ -43,6 +43,9 @@ FEATURES: Final = (RUNS + RELEASE, SWITCHES, "gives_receipts")
 the last feature.
 """
 
+TABLES: Final = "+tables."
+"""A rank with a user's tables adds this and their hash to the release that it reports."""
+
 _OURS: Final = b"KVP" + bytes([VERSION])
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
@@ -253,6 +256,33 @@ class KeepAliveAck(_OfRoom, frozen=True):
     """Hint, prefill to decode: this request is still queued, computing or being sent."""
 
 
+class DeclaredKeepAlive(KeepAlive, frozen=True):
+    """Hint: a message to prefill that a defect declares. Only a rank with that defect gets one."""
+
+    has_published: bool
+    name: Name
+
+
+class DeclaredKeepAliveAck(KeepAliveAck, frozen=True):
+    """Hint: the same to decode."""
+
+    name: Name
+
+
+class DeclaredAbortAck(AbortAck, frozen=True):
+    """Hint: the same, if it promises what ``AbortAck`` does."""
+
+    name: Name
+
+
+DECLARED: Final = {
+    DeclaredKeepAlive: KeepAlive,
+    DeclaredKeepAliveAck: KeepAliveAck,
+    DeclaredAbortAck: AbortAck,
+}
+"""The built-in message as which each of these is handled."""
+
+
 class Leaving(_OfRoom, frozen=True):
     """Hint, prefill to decode: this rank has unregistered, so look it up again for new requests.
     The room is 0.
@@ -341,6 +371,9 @@ Hint = (
     KeepAlive
     | PublishedKeepAlive
     | KeepAliveAck
+    | DeclaredKeepAlive
+    | DeclaredKeepAliveAck
+    | DeclaredAbortAck
     | Leaving
     | WriteRequest
     | WriteGrant
@@ -416,6 +449,21 @@ def as_command(hint: Hint) -> Command:
 
 
 HELLO: Final = as_command(Hello(RELEASE))
+
+
+def release(tables: str) -> str:
+    """The release that a rank reports. tables: ``Profile.own_tables``."""
+    return RELEASE + TABLES + tables if tables else RELEASE
+
+
+def hello(tables: str) -> Command:
+    """The ``Hello`` of a rank with these tables."""
+    return as_command(Hello(release(tables))) if tables else HELLO
+
+
+def features(tables: str) -> tuple[str, ...]:
+    """The features that a prefill rank with these tables registers."""
+    return (RUNS + release(tables), *FEATURES[1:]) if tables else FEATURES
 
 
 def hint_in(command: Command) -> Any:

@@ -152,6 +152,9 @@ class Codec:
             if message.publication:
                 return wire.NumberedAbort(*fields, publication=message.publication)
             return wire.Abort(*fields)
+        if isinstance(message, AbortAck) and message.name:
+            ack = wire.DeclaredAbortAck(message.addressed, message.bit, message.name)
+            return wire.as_command(ack)
         if isinstance(message, AbortAck):
             return wire.AbortAck(message.addressed, message.bit)
         if isinstance(message, Goodbye):
@@ -169,6 +172,12 @@ class Codec:
         message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | SwitchAck | Leaving,
     ) -> wire.Hint:
         match message:
+            case KeepAlive() if message.name:
+                return wire.DeclaredKeepAlive(
+                    message.addressed, message.sender, message.has_published, message.name
+                )
+            case KeepAliveAck() if message.name:
+                return wire.DeclaredKeepAliveAck(message.addressed, message.name)
             case KeepAlive():
                 if message.has_published:
                     return wire.PublishedKeepAlive(message.addressed, message.sender)
@@ -285,7 +294,7 @@ class Codec:
         """
         if isinstance(self._rank, Receiver):
             for route in self._rank.routes.get(self._rank.key(message.incarnation), ()):
-                if route.node in names and type(message) is wire.AbortAck:
+                if route.node in names and isinstance(message, wire.AbortAck):
                     return route.node, replace(message, index=route.bit)
                 if route.node in names:
                     return route.node, message
@@ -326,7 +335,10 @@ class Codec:
             case wire.AbortAck():
                 if self._presumed is not None:
                     self._presumed.quiet(addressed, message.index, epoch)
-                return AbortAck(addressed, message.index, node, sender_epoch=epoch)
+                return AbortAck(addressed, message.index, node, epoch, getattr(message, "name", ""))
+            case wire.DeclaredKeepAlive():
+                sender = _sender(message.owner, epoch)
+                return KeepAlive(addressed, node, sender, message.has_published, message.name)
             case wire.KeepAlive():
                 return KeepAlive(
                     addressed=addressed,
@@ -335,7 +347,7 @@ class Codec:
                     has_published=type(message) is not wire.KeepAlive,
                 )
             case wire.KeepAliveAck():
-                return KeepAliveAck(addressed, node)
+                return KeepAliveAck(addressed, node, getattr(message, "name", ""))
             case wire.WriteRequest():
                 return WriteRequest(
                     addressed=addressed, node=node, sender=_sender(message.owner, epoch)

@@ -195,6 +195,7 @@ class Host:
             self.transport,
             opened.probe_at,
             lambda address: self.peer_watch.hang_up(address),
+            wire.hello(self.profile.own_tables),
         )
         self._guard = Guard(self.loop, self.transport)
         self.write_guard = self._guard.kind
@@ -408,6 +409,8 @@ class Host:
             self.writes.fenced(envelope.node, epoch, message.below)
         elif kind is wire.Missed:
             self._codec.send_in_full(envelope.node, epoch)
+        elif kind in wire.DECLARED:
+            kind = wire.DECLARED[kind]
 
         is_for_rank = kind in self._received or kind is wire.Goodbye
         is_about_peer = kind is wire.Goodbye or kind is wire.Leaving
@@ -490,7 +493,7 @@ class Host:
                     t=self.now,
                     node=self.node,
                     sender=name,
-                    message=label,
+                    message=getattr(message, "name", label),
                     incarnation=message.incarnation,
                     serial=envelope.serial,
                 )

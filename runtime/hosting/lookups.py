@@ -67,8 +67,9 @@ def rank_info(
     follows_room: bool,
     dp_attention: bool,
     http_port: int | None = None,
+    tables: str = "",
 ) -> RankInfo:
-    """Build the registration of the prefill rank at ``place``."""
+    """Build the registration of the prefill rank at ``place``. tables: ``own_tables``."""
     ip, _, port = plane.endpoint.removeprefix("tcp://").rpartition(":")
     kind = "attn_dp" if dp_attention else "system_dp"
     dp: dict[str, Any] = {f"{kind}_size": sizes.dp, f"{kind}_rank": place.dp}
@@ -90,7 +91,7 @@ def rank_info(
         node=plane.node,
         layers=layout.all_layers,
         wire_version=wire.VERSION,
-        features=wire.FEATURES,
+        features=wire.features(tables),
         prefill_http_port=http_port,
     )
 

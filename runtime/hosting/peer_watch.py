@@ -87,7 +87,9 @@ class PeerWatch:
         self.heartbeats.watch(peer)
         self._index(peer, peer.address)
         if peer.problem is None:
-            self._plane.send(peer.address, peer.own_name, None, wire.HELLO)
+            self._plane.send(
+                peer.address, peer.own_name, None, wire.hello(self._profile.own_tables)
+            )
             if self._is_decode:
                 # The request waits for a first answer, so this does not wait for the next tick.
                 self._plane.send(peer.address, peer.own_name, None, wire.Ping(0))

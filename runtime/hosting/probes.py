@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 
 from kvpoll.runtime.control.messages import (
-    HELLO,
+    Command,
     Envelope,
     Probe,
     ProbeResult,
@@ -34,21 +34,28 @@ class Probes:
 
     probe_at: the offset of the test pattern in the rank's registered memory, if it has one.
     hang_up: closes the channel to an address, unless the asker is a peer.
+    hello: this rank's.
     """
 
     def __init__(
-        self, loop: Loop, transport: Transport, probe_at: int | None, hang_up: Callable[[str], None]
+        self,
+        loop: Loop,
+        transport: Transport,
+        probe_at: int | None,
+        hang_up: Callable[[str], None],
+        hello: Command,
     ) -> None:
         self._loop = loop
         self._transport = transport
         self._probe_at = probe_at
         self._hang_up = hang_up
+        self._hello = hello
         self._running = 0
 
     def answer(self, asker: Envelope, probe: Probe) -> None:
         """Start to write the test pattern, or answer at once if there is nothing to write."""
         if not probe.descriptor:  # It asks only for the release and the transport.
-            self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, HELLO)
+            self._loop.plane.send(asker.endpoint, asker.node, asker.epoch, self._hello)
             self._reply(asker, None)
         elif self._probe_at is None:
             self._reply(asker, "this rank's transport has no test pattern to write")

@@ -6,14 +6,21 @@ from typing import Final
 
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.hosting.loop import Loop
-from kvpoll.runtime.hosting.releases import WRONG_VERSION, Releases, prefill_refusal, refusal
-from kvpoll.spec import RELEASE
+from kvpoll.runtime.hosting.releases import (
+    WRONG_VERSION,
+    Releases,
+    prefill_refusal,
+    refusal,
+    registered,
+    tables_refusal,
+)
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
-from kvpoll.statemachine.ranks.messages import Abort, Message, Metadata, Switch
+from kvpoll.statemachine.ranks.messages import Abort, KeepAlive, Message, Metadata, Switch
 from kvpoll.statemachine.ranks.rank import Rank
 
-_RUNS_THIS_RELEASE: Final = wire.RUNS + RELEASE
+_OPENINGS: Final = (Metadata, KeepAlive)
+"""Decode begins a request with one of these."""
 
 
 class ReleaseGate:
@@ -22,21 +29,27 @@ class ReleaseGate:
     def __init__(self, rank: Rank, loop: Loop) -> None:
         self._rank = rank
         self._loop = loop
+        self._profile = rank.host.profile
+        self._release = wire.release(self._profile.own_tables)
+        self._runs_the_same = wire.RUNS + self._release
         self.releases = Releases(loop, self._learned)
 
     def may_send(self, peer: PeerInstance, message: Message) -> bool:
-        """Return whether a peer may get a message. Pages for an old one fail their request."""
+        """Return whether a peer may get a message. A request fails if its peer is refused."""
         if type(message) is Switch:
             # A prefill of 0.10 would drop the descriptor in it, and later miss that.
             return wire.SWITCHES in peer.features
-        if type(message) is not Metadata or _RUNS_THIS_RELEASE in peer.features:
+        # Other tables may end a request while it waits for memory, and hide the reason.
+        if not isinstance(message, _OPENINGS) or self._runs_the_same in peer.features:
             return True
         reason = prefill_refusal(peer.features)
+        if reason is not None and type(message) is KeepAlive:
+            return True
+        reason = reason or tables_refusal("prefill", registered(peer.features), self._profile)
         # The features of a rank that was replaced before its first answer are not kept.
         if reason is not None and not peer.is_replaced:
             # The rank is in the middle of a step.
-            own = message.destination.incarnation
-            self._loop.soon(self._rank.fail, own, WRONG_VERSION, reason)
+            self._loop.soon(self._rank.fail, message.sender, WRONG_VERSION, reason)
         return reason is None
 
     def readable(self, peer: PeerInstance, abort: Abort) -> Abort:
@@ -50,7 +63,7 @@ class ReleaseGate:
         Decode answers that with an abort, which fails prefill's request with the same cause.
         """
         release = self.releases.reported(peer.own_name, peer.epoch)
-        if release == RELEASE:
+        if release == self._release:
             return True
         rank = self._rank
         assert isinstance(rank, Sender)
@@ -61,7 +74,7 @@ class ReleaseGate:
             if not peer.is_replaced:
                 self.releases.ask(peer)
             return False
-        reason = refusal("decode", release)
+        reason = refusal("decode", release) or tables_refusal("decode", release, self._profile)
         if reason is not None:
             theirs = message.owner._replace(epoch=peer.epoch)
             rank.decodes.fail(peer.name, theirs, f"{WRONG_VERSION}: {reason}")

@@ -5,6 +5,9 @@ first contact waits for nothing. Prefill asks a decode rank only if that ``Hello
 
 Only ``Metadata`` is refused, since it alone lets KV move. Aborts and their acknowledgements pass,
 so both sides learn the cause and free their pages.
+
+A release also names the tables of a rank that runs a user's defect, so the same exchange refuses a
+peer whose rows or declared words differ.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.node_name import OwnName
+from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.ranks.host import PeerInstance
 
 OLDEST_PEER: Final = (0, 10)
@@ -63,10 +67,32 @@ def refusal(side: str, release: str) -> str | None:
     )
 
 
+def tables_refusal(side: str, release: str, profile: Profile) -> str | None:
+    """Return why a peer on this side, which reports this release, has other tables; or None."""
+    _, _, theirs = release.partition(wire.TABLES)
+    if theirs == profile.own_tables:
+        return None
+    own_side = "decode" if side == "prefill" else "prefill"
+    their_rows = f"changed tables ({theirs})" if theirs else "no defect file"
+    own_rows = "no defect file"
+    if profile.own_tables:
+        names = ", ".join(defect.name for defect in profile.defects if not defect.is_shipped)
+        own_rows = f"the tables of {names} ({profile.own_tables})"
+    return (
+        f"the rows or declared words differ: {side} runs {their_rows}, and {own_side} {own_rows}; "
+        "give both sides the same files in Settings.defects"
+    )
+
+
+def registered(features: tuple[str, ...]) -> str:
+    """Return the release of a prefill rank that is listed with these features."""
+    found = [each.removeprefix(wire.RUNS) for each in features if each.startswith(wire.RUNS)]
+    return found[0] if found else UNREGISTERED
+
+
 def prefill_refusal(features: tuple[str, ...]) -> str | None:
     """Return why a prefill rank that is listed with these features is refused, or None."""
-    registered = [each.removeprefix(wire.RUNS) for each in features if each.startswith(wire.RUNS)]
-    reason = refusal("prefill", registered[0] if registered else UNREGISTERED)
+    reason = refusal("prefill", registered(features))
     # The earliest bootstrap servers drop the features of any rank.
     return reason if features else f"{reason} and its bootstrap server"
 

@@ -390,7 +390,8 @@ def prepare(
         plan = replace(plan, hooks=[*plan.hooks, *map(loading.reference_to, hooks)])
 
     path = find(plan.scenario)
-    scenario = parse_scenario(Source(path, text), protocol, unpacked_name(path).stem)
+    added = [*plan.defects, *changes_of(plan.profile or "")]
+    scenario = parse_scenario(Source(path, text), protocol, unpacked_name(path).stem, added)
     if plan.hunts and scenario.order:
         problem = "an `order` fixes every step, so --first has nothing to draw; leave one out"
         raise scenario.source.error(("order",), problem)
@@ -413,6 +414,7 @@ def prepare(
     profile = chosen_profile(
         protocol, label, plan.defects, plan.changes, path.parent, scenario.topology.adapter
     )
+    protocol = protocol.with_defects(defect for defect in profile.defects if defect.messages)
     played = _read_workload_file(plan, scenario)
     replaces_workload = plan.trace is not None
     prepared = Prepared(

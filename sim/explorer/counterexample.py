@@ -111,6 +111,11 @@ def _confirmed(
     return None
 
 
+def is_confirmed(protocol: Protocol, explored: SearchResult, broken: Broken) -> bool:
+    """Return whether the simulator breaks the same invariant on a path."""
+    return _confirmed(protocol, explored, broken) is not None
+
+
 def ends_in_time(protocol: Protocol, explored: SearchResult, broken: Broken) -> bool:
     """Return whether the simulator can follow a path, and then ends its wait within the bound."""
     outcomes = [outcome for _, outcome in _replays(protocol, explored, broken)]

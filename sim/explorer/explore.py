@@ -33,6 +33,7 @@ from kvpoll.spec.invariants.catalogue import TimeTrait, with_trait
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.rows import Row
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, NodeStarted, NodeStopped, Stepped
 
 COMMONPLACE: Final = frozenset(
@@ -75,6 +76,7 @@ class Explored:
     selected: the invariants that were asked for by name.
     unfired: the fault kinds that never had an effect.
     unfired_rows: the "file:line" of each row of the user's defects that no machine took.
+    fired_rows: the rows of defects that some machine took.
     plan: the moves that stood for the scenario's faults.
     gaps: what the search could not represent. The invariants that depend on it are ``unjudged``.
     stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
@@ -98,6 +100,7 @@ class Explored:
     plan: FaultPlan = field(default_factory=FaultPlan)
     gaps: tuple[Gap, ...] = ()
     unfired_rows: Sequence[str] = ()
+    fired_rows: frozenset[Row] = frozenset()
 
     @property
     def holds(self) -> bool:
@@ -155,6 +158,7 @@ def explore(
     coverage = {each.invariant: each.coverage for each in checkers}
     gaps = [*gaps_of(scenario, protocol, profile, whole_plan, result.broken), *result.gaps]
     unjudged = _left_unchecked(result, coverage, gaps, limits, known)
+    fired = frozenset(row for each in machines for row in each.fired)
     explored = Explored(
         scenario=scenario,
         profile=profile,
@@ -172,7 +176,8 @@ def explore(
         selected=limits.only or (),
         plan=plan,
         gaps=tuple(gaps),
-        unfired_rows=unfired_rows(profile, {row for each in machines for row in each.fired}),
+        unfired_rows=unfired_rows(profile, fired),
+        fired_rows=fired,
     )
     return explored if has_clock else _without_timed_waits(explored, protocol)
 
@@ -188,9 +193,25 @@ def _without_timed_waits(explored: Explored, protocol: Protocol) -> Explored:
         if name in with_trait(TimeTrait.PROMPT)
         and counterexample.ends_in_time(protocol, explored, broken)
     )
+    reason = "a periodic message ends the wait that was found, and that needs a clock"
+    explored = _with_gap(explored, Gap(reason, timed))
+    if not explored.profile.declared_timers:
+        return explored
+    # Without their durations, declared timers expire in orders that no run has.
+    untimely = tuple(
+        name
+        for name, broken in explored.broken.items()
+        if not counterexample.is_confirmed(protocol, explored, broken)
+    )
+    reason = "which of your timers expires first needs a clock (tick_s)"
+    return _with_gap(explored, Gap(reason, untimely, is_of_file=True))
+
+
+def _with_gap(explored: Explored, gap: Gap) -> Explored:
+    """Turn the violations that a gap names into invariants that were not checked."""
+    timed = gap.invariants
     if not timed:
         return explored
-    gap = Gap("a periodic message ends the wait that was found, and that needs a clock", timed)
     return replace(
         explored,
         broken={name: broken for name, broken in explored.broken.items() if name not in timed},

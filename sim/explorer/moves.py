@@ -11,7 +11,7 @@ they take much longer than a message does. A deadline that passes early is a fau
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import partial
 from typing import Any, ClassVar, Final
 
@@ -55,7 +55,8 @@ from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEng
 from kvpoll.sim.simulator.ordered import Ask, http_request
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
-from kvpoll.spec.timers import limiting
+from kvpoll.spec.tables import Role
+from kvpoll.spec.timers import TIMERS, limiting
 from kvpoll.spec.trace import Answered, FaultBegan, Healed
 
 URGENCIES: Final = {"soon": Urgency.SOON, "later": Urgency.LATER, "again": Urgency.AGAIN}
@@ -124,9 +125,12 @@ class Cluster(MoveBuilder):
 
     def add_timer_moves(self, process: str) -> None:
         """Add the moves in which the timers of a process fire."""
-        deadlines = partial(self.fire_timers, process, expiries=False)
+        role = self._role_of(process)
+        # Fairness is by move. A timer that restarts itself must not keep the others from firing.
+        for names in (TIMERS[role.name], *([name] for name in role.declared.timers)):
+            deadlines = partial(self.fire_timers, process, expiries=False, among=names)
+            self.add("deadline", process, deadlines, waits="timers")
         expiries = partial(self.fire_timers, process, expiries=True)
-        self.add("deadline", process, deadlines, waits="timers")
         self.add("memory", process, expiries, waits="timers")
 
     def add_transfer_moves(self, process: str) -> None:
@@ -298,17 +302,19 @@ class Cluster(MoveBuilder):
         expiries: bool,
         is_early: bool = False,
         wait_s: float | None = None,
+        among: Container[str] | None = None,
     ) -> Iterator[Outcome]:
         """Fire any one running timer, of the expiries or else of the deadlines.
 
         is_early: a fault makes it fire.
         wait_s: that fault outlasts only the timers up to this duration.
+        among: the names of the only timers to fire.
         """
         take_step = self.fault_step if is_early else self.host.step
         for rank_index, timer in state.timers:
             _, name = timer
             is_expiry = name in RECORD_TIMERS
-            if is_expiry != expiries:
+            if is_expiry != expiries or (among is not None and name not in among):
                 continue
             if wait_s is not None and self._duration_s(process, name) > wait_s:
                 continue
@@ -326,9 +332,12 @@ class Cluster(MoveBuilder):
         ranks = [rank for rank, owner in self.host.process_of.items() if owner == process]
         return ranks[rank_index]
 
-    def _duration_s(self, process: str, timer_name: str) -> float:
+    def _role_of(self, process: str) -> Role:
         role = "sender" if process in self.prefill_processes else "receiver"
-        return self.host.profile.timers_s(role)[timer_name]
+        return self.host.profile.roles[role]
+
+    def _duration_s(self, process: str, timer_name: str) -> float:
+        return self.host.profile.number(self._role_of(process).timers[timer_name].lasts)
 
     # -- the router's commands, and the bootstrap servers' responses
 

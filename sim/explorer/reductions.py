@@ -19,9 +19,11 @@ from kvpoll.sim.explorer.system import ARROW, Outcome
 from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.sim.simulator.detectors import ServerDetector
 from kvpoll.sim.simulator.ordered import Ask
+from kvpoll.spec.declared_rows import MESSAGE_FACTS
 from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.tables import Role
 from kvpoll.spec.timers import limiting
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.decode.receiver import Receiver
@@ -92,10 +94,25 @@ def applicable(
         wanted -= {"causes"}
     if profile.defects or not KEEP_LINKS.issuperset(faults):
         wanted -= {"receipts", "relays", "unneeded", "delivered"}
+    for role in profile.roles.values():
+        if role.declared:
+            # A variable can tell a repeat from the first message, and change in an ended room.
+            wanted -= {"unheeded", "retired"}
+            wanted -= {"repeats"} if _counts_messages(role) else set()
     if profile["transfer"] == "pull":
         # Registering a lease sends nothing, and yet its timing matters.
         wanted -= {"silent", *DEPTH_FIRST_ONLY}
     return wanted
+
+
+def _counts_messages(role: Role) -> bool:
+    """Return whether the same message can change a declared variable or substate again."""
+    return any(
+        row.defect and (row.updates or row.to)
+        for (_, fact), rows in role.cells.items()
+        if fact in role.declared.facts or (role.name, fact) in MESSAGE_FACTS
+        for row in rows
+    )
 
 
 class _InjectingMachine:

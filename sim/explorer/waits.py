@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.timers import TIMERS, Limited
+from kvpoll.spec.timers import Limited
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.roles import Machines
 from kvpoll.statemachine.states import Registration
@@ -37,7 +37,7 @@ class Patience(NamedTuple):
 
 def _timers_s(profile: Profile, *limited: Limited) -> list[float]:
     """Return the durations of both sides' timers that limit one of these."""
-    timers = [timer for of_role in TIMERS.values() for timer in of_role.values()]
+    timers = [timer for role in profile.roles.values() for timer in role.timers.values()]
     return [profile.number(timer.lasts) for timer in timers if timer.limits in limited]
 
 
@@ -48,7 +48,7 @@ def patience_of(profile: Profile) -> Patience:
         retries_s=min(_registering_s(profile), _looking_up_s(profile)),
         # The first heartbeat may be due at once.
         heartbeats_s=profile.silence_s - profile.number("heartbeat_interval_s"),
-        deadline_s=min(_timers_s(profile, "request", "announcement", "writers")),
+        deadline_s=min(_timers_s(profile, "request", "announcement", "writers", "nothing")),
         request_s=min(_timers_s(profile, "request")),
         tombstone_s=min(_timers_s(profile, "record")),
         longest_s=max(_timers_s(profile, "request", "writers")),

@@ -36,11 +36,11 @@ def doubts(protocol: Protocol, names: Iterable[str], uncalled: Collection[str]) 
             if f"{name}.{step}" in uncalled
         ]
         for method in filter(inspect.isfunction, own_members(hooks).values()):
-            found += _false_comparisons(method)
+            found += _false_comparisons(method, (*MESSAGES, *protocol.messages))
     return found
 
 
-def _false_comparisons(method: FunctionType) -> Iterator[str]:
+def _false_comparisons(method: FunctionType, messages: Collection[str]) -> Iterator[str]:
     try:
         lines, first = inspect.getsourcelines(method)
         tree = ast.parse(textwrap.dedent("".join(lines)))
@@ -53,7 +53,7 @@ def _false_comparisons(method: FunctionType) -> Iterator[str]:
     }
     for each in (node for node in ast.walk(tree) if isinstance(node, ast.Compare)):
         for subject, other in _operand_orders(each):
-            known = _values_of(assigned.get(ast.unparse(subject), subject))
+            known = _values_of(assigned.get(ast.unparse(subject), subject), messages)
             if not known:
                 continue
             problem = _problem(known, each.ops[0], _constant(other, method.__globals__))
@@ -73,7 +73,7 @@ def _operand_orders(comparison: ast.Compare) -> list[tuple[ast.expr, ast.expr]]:
     return [(left, right), (right, left)]
 
 
-def _values_of(subject: ast.expr) -> Collection[str]:
+def _values_of(subject: ast.expr, messages: Collection[str]) -> Collection[str]:
     """The names that an expression can have as its value, if it is one of those that hooks are
     given.
     """
@@ -81,7 +81,7 @@ def _values_of(subject: ast.expr) -> Collection[str]:
         case ast.Call(func=ast.Attribute(attr="poll")):
             return POLL_NUMBERS
         case ast.Attribute(attr="name", value=ast.Name(id="message")):
-            return MESSAGES
+            return messages
         case ast.Attribute(attr="queue", value=ast.Name(id=owner)) if owner != "self":
             return [
                 state for side in get_args(Side) for state in load().roles[f"{side}_request"].states

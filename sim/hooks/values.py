@@ -76,7 +76,7 @@ class Message:
         return replace(self, arguments=arguments)
 
     def _path(self, name: str) -> message_fields.Path:
-        known = message_fields.FIELDS[self.name]
+        known = message_fields.fields_in(self.name, self.arguments)
         if name not in known:
             raise LookupError(
                 f"{self.name} has no field {name!r}{nearest(name, known) if known else ''}"

@@ -26,7 +26,7 @@ TYPES: Final[dict[str, Any]] = {kind.__name__: kind for kind in get_args(Message
 """The types of the messages between ranks, by the first word of their names in traces."""
 
 HIDDEN: Final = frozenset({
-    "reason", "ring", "memory", "nbytes", "groups", "spans", "is_read",
+    "name", "reason", "ring", "memory", "nbytes", "groups", "spans", "is_read",
     "receipt", "digest_bytes", "writer_sizes",
 })  # fmt: skip
 """The fields that have no effect in a simulation, or no value that a scenario could give."""
@@ -85,6 +85,12 @@ FIELDS: Final = _all_paths()
 
 ``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender knows them.
 """
+
+
+def fields_in(name: str, parts: Any) -> dict[str, Path]:
+    """Return the fields of a message in flight. A declared one has those of its type."""
+    return FIELDS[name if name in FIELDS else type(parts[1]).__name__]
+
 
 EMPTY: Final[dict[str, Any]] = {
     **dict.fromkeys(("node", "outcome", "rid", "cause", "first_token"), ""),

@@ -12,7 +12,7 @@ import hashlib
 import math
 import random
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -368,8 +368,13 @@ def load_scenario(path: Path, protocol: Protocol) -> Scenario:
     return parse_scenario(Source(path), protocol, unpacked_name(path).stem)
 
 
-def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
-    """Validate the parsed TOML of a scenario. Raises BadInput at the offending line."""
+def parse_scenario(
+    source: Source, protocol: Protocol, name: str, added: Sequence[str] = ()
+) -> Scenario:
+    """Validate the parsed TOML of a scenario. Raises BadInput at the offending line.
+
+    added: the defects that a run adds, by name or path. A fault may name their messages.
+    """
     has_moves = "schedule" in source.data
     source = copy.copy(source)  # The caller's data stays as it was read.
     source.data = _in_todays_format(source)
@@ -384,7 +389,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     own_defects = [protocol.defects[key] for key in protocol.defects if key not in known_defects]
     with source.blames(("profile",)):
         profile = protocol.sound(protocol.profile(data.get("profile", REFERENCE), topology.adapter))
-    faults = read_schedule(source, protocol, topology)
+    faults = read_schedule(source, _with_added(source, protocol, added), topology)
     workload = read_workload(source, data["workload"])
     model = data.get("model", {})
     source.require_forms(("model",), model, scalar_forms(Model))
@@ -451,6 +456,14 @@ def _with_defects_of(source: Source, protocol: Protocol) -> Protocol:
         source.require_forms(("expect", index), table, EXPECTATION, ("profile",), "an expectation")
         labels.append(labelled(table["profile"], table.get("defects", ())))
     return with_defect_files(protocol, labels, Path(source.name).parent)
+
+
+def _with_added(source: Source, protocol: Protocol, added: Sequence[str]) -> Protocol:
+    if "fault" not in source.data:
+        return protocol
+    label = labelled(REFERENCE, [name for name in added if not is_toml(name)])
+    protocol = protocol.with_files(filter(is_toml, added))
+    return with_defect_files(protocol, [label], Path(source.name).parent)
 
 
 def with_defect_files(protocol: Protocol, labels: Iterable[str], folder: Path) -> Protocol:

@@ -98,6 +98,7 @@ def _read_fault(
     source.require_forms(place, table, FAULT | kind.forms, required, f"fault {kind.name!r}")
     parameters = {name: table.get(name, default) for name, default in kind.parameters.items()}
     _check_parameters(source, place, parameters, topology)
+    _check_message(source, place, parameters, protocol)
     if kind.name == "leg_repeat":  # A client has no leg.
         require_choice(source, place, parameters, "side", SIDES[1:], "side")
 
@@ -131,17 +132,18 @@ def _check_parameters(source: Source, place: Place, parameters: Table, topology:
             raise source.error((*place, name), problem)
     require_choice(source, place, parameters, "side", SIDES, "side")
     require_choice(source, place, parameters, "activity", ACTIVITIES, "activity")
-    _check_message(source, place, parameters)
     require_nodes(source, (*place, "peer"), [parameters.get("peer", "*")], topology)
 
 
-def _check_message(source: Source, place: Place, parameters: Table) -> None:
+def _check_message(source: Source, place: Place, parameters: Table, protocol: Protocol) -> None:
     """Raise BadInput unless a fault's ``message``, ``field`` and ``value`` are valid together.
 
     ``message`` is a prefix, so "Status" selects both "Status Success" and "Status Failed".
     """
     changes_field = "field" in parameters
-    known = tuple(FIELDS) if changes_field else MESSAGES
+    declared = {name: FIELDS[message.carrier] for name, message in protocol.messages.items()}
+    all_fields = FIELDS | declared
+    known = tuple(all_fields) if changes_field else (*MESSAGES, *declared)
     prefix = parameters.get("message", "")
     messages = [name for name in known if name.startswith(prefix)]
     if not messages:
@@ -149,7 +151,7 @@ def _check_message(source: Source, place: Place, parameters: Table) -> None:
     if not changes_field:
         return
 
-    fields = sorted({name for message in messages for name in FIELDS[message]})
+    fields = sorted({name for message in messages for name in all_fields[message]})
     if not fields:
         problem = f"{messages[0]} has no fields; use the fault message_loss"
         raise source.error((*place, "field"), problem)

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvpoll.sim.inputs.scenario_checks import Table
 from kvpoll.sim.inputs.topology import Topology
+from kvpoll.spec.declarations import fact_of
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import Place, Source, nearest
@@ -62,7 +63,7 @@ def check_trigger(
 
     annotations = typing.get_type_hints(EVENTS[event])
     possible_values = _possible_values(protocol, topology, roles)
-    possible_values["message"] = _possible_messages(trigger)
+    possible_values["message"] = _possible_messages(trigger, protocol)
     for name in trigger.keys() - {"event"}:
         value = trigger[name]
         problem_with_type = _type_problem(name, value, annotations[name])
@@ -85,13 +86,15 @@ def _possible_roles(trigger: Table) -> list[str]:
     return roles
 
 
-def _possible_messages(trigger: Table) -> list[str]:
+def _possible_messages(trigger: Table, protocol: Protocol) -> list[str]:
     """Return the messages that the trigger's sender can send: all, if it names no sender."""
     sender_field = "node" if trigger["event"] == "Sent" else "sender"
     side = str(trigger.get(sender_field, ""))[:1]
     never_sent = NEVER_SENT.get(side, ())
     # The first word of a name such as "Status Success" is its type.
-    return [name for name in MESSAGES if name.partition(" ")[0] not in never_sent]
+    types = {name: name.partition(" ")[0] for name in MESSAGES}
+    types |= {name: message.carrier for name, message in protocol.messages.items()}
+    return [name for name, kind in types.items() if kind not in never_sent]
 
 
 def _possible_values(
@@ -101,11 +104,12 @@ def _possible_values(
     tables = [protocol.profile(REFERENCE).roles[role] for role in roles]
     polls = {state for table in tables for state in table.states}
     leases = {lease for table in tables for lease in table.leases}
+    declared = [fact_of(name) for name, each in protocol.messages.items() if each.to in roles]
     return {
         **dict.fromkeys(NODE_FIELDS, topology.node_names),
         "route": ROUTES,
         "role": tuple(ROLES.values()),
-        "fact": {fact for table in tables for fact in table.facts},
+        "fact": {fact for table in tables for fact in table.facts}.union(declared),
         "poll_before": polls,
         "poll_after": polls,
         "lease_before": leases,

@@ -33,5 +33,5 @@ def not_offered(protocol: Protocol, profile: Profile) -> dict[str, str]:
             f"a server that {base.name} models would need a change of its code"
         )
         for name, value in profile.chosen.items()
-        if value != base[name] and name not in offered
+        if name not in profile.declared_timers and value != base[name] and name not in offered
     }

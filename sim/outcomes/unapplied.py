@@ -220,7 +220,9 @@ def _ignored_in_profile(prepared: Prepared, *, is_own: bool) -> Iterator[str]:
     changed = [
         name
         for name, value in profile.values.items()
-        if value != reference[name] and is_own == (value != base[name])
+        if name not in profile.declared_timers
+        and value != reference[name]
+        and is_own == (value != base[name])
     ]
     defects = [defect for defect in profile.defects if is_own == (defect not in base.defects)]
 

@@ -25,6 +25,7 @@ from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.call_names import SERVER_START
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.engines import Engine
+from kvpoll.sim.simulator.ordered_faults import fault_of
 from kvpoll.sim.simulator.ordered_world import (
     STEP_S,
     HeldCall,
@@ -32,7 +33,7 @@ from kvpoll.sim.simulator.ordered_world import (
     is_of_dead_process,
 )
 from kvpoll.sim.simulator.transport import Write
-from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
+from kvpoll.spec.invariants.monitor import DRAIN, STALE_RESUME
 from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
@@ -152,34 +153,6 @@ class Named(dict[KeyT, ValueT]):
         raise Missing(f"the order names {name!r}, which is not there by then")
 
 
-def _fault_kind(step: OrderStep) -> str | None:
-    """Return the kind of the ``FaultBegan`` that announces a step, or None if it needs none.
-
-    Invariants excuse some failures after a fault. The other faults need no announcement, because
-    they leave events of their own, such as the end of a process.
-    """
-    match step:
-        case order.FireDeadline(is_early=True) | order.PassTime(is_early=True):
-            return HELD_BACK
-        case order.ReceiveMessage() | order.ReceiveCommands():
-            return "order" if step.is_duplicated else None
-        case order.AnswerHttp():
-            return "order" if step.http_fault else None
-        case (
-            order.BreakLink()
-            | order.FailWrite()
-            | order.LoseMessage()
-            | order.Misroute()
-            | order.ReuseRoom()
-            | order.RunWithoutMemory()
-            | order.SetClockBack()
-            | order.StallWrite()
-            | order.SuspectFalsely()
-        ):
-            return "order"
-    return None
-
-
 class Order:
     """Executes the steps of an order on a cluster.
 
@@ -220,11 +193,10 @@ class Order:
 
     def play(self, step: OrderStep) -> None:
         """Execute one step. Raises Missing if what it names is not pending."""
-        kind = _fault_kind(step)
-        if kind is not None:
-            self.world.emit(
-                FaultBegan(t=self.world.now, node="R", fault=text_of(step), kind=kind, severs=())
-            )
+        world = self.world
+        if fault := fault_of(step, is_exact=world.as_explored and world.KEEPS_TIME):
+            node, kind = fault
+            world.emit(FaultBegan(world.now, node, fault=text_of(step), kind=kind, severs=()))
         execute = EXECUTORS[type(step)]
         execute(self, step)
         self.world.pass_time(0.0)
@@ -354,7 +326,7 @@ class Order:
                 continue
             has_input = bool(worker.commands) if is_command else worker.node == process
             turns = [held for held in self.world.waiting if held.function == worker.begin_turn]
-            if has_input and turns:
+            if has_input and turns and self.world.is_prompt(turns[0]):
                 self._take(turns[0])
 
     def _message(self, node: str, to: str) -> HeldCall:

@@ -43,6 +43,7 @@ class HeldCall(NamedTuple):
     due_s: float
     function: Callable[..., object]
     arguments: tuple[Any, ...]
+    delay_s: float = 0.0
 
     @property
     def name(self) -> str:
@@ -79,12 +80,16 @@ class OrderedWorld(World):
         if not self.is_held or not delay_s:
             super().after(delay_s, function, *arguments)
             return
-        call = HeldCall(due_s=self.now + delay_s, function=function, arguments=arguments)
+        call = HeldCall(self.now + delay_s, function, arguments, delay_s)
         if not (self.as_explored and call.is_message and self._is_left_out(call.parcel)):
             self.waiting.append(call)
 
     later = after
     forget_after = after
+
+    def is_prompt(self, call: HeldCall) -> bool:
+        """Return whether a call can happen without a line that lets time pass."""
+        return True
 
     def _is_left_out(self, parcel: Parcel) -> bool:
         """Return whether the explorer keeps a message between the sides off its channel.
@@ -150,7 +155,7 @@ class OrderedWorld(World):
         """Schedule the calls that are still held, and stop holding back new ones."""
         self.is_held = False
         self.set_cut(False)
-        for due_s, function, arguments in self.waiting:
+        for due_s, function, arguments, _ in self.waiting:
             self.after(max(0.0, due_s - self.now), function, *arguments)
 
     def pass_time(self, until_s: float) -> None:
@@ -166,6 +171,15 @@ class ClockedWorld(OrderedWorld):
     """Hosts the order of a scenario with ``tick_s``."""
 
     KEEPS_TIME = True
+    tick_s: float
+
+    def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
+        """The explorer has none, and it could move a call across the length of a tick."""
+        is_exact = self.as_explored and self.is_held
+        return delay_s if is_exact else super().jitter(node, delay_s, low, high)
+
+    def is_prompt(self, call: HeldCall) -> bool:
+        return not self.as_explored or call.delay_s < self.tick_s
 
     def pass_time(self, until_s: float) -> None:
         """In the explorer's order, steps take no time: they would add up, and miss a tick."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import math
 import random
 import time
 from collections.abc import Callable, Generator
@@ -42,6 +43,7 @@ from kvpoll.sim.simulator.world import EFFECT_MAX_S, Enough, World
 from kvpoll.spec.invariants import Coverage
 from kvpoll.spec.own_rows import unfired_rows
 from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.rows import Row
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import (
     WITH_ASSIGNED,
@@ -62,6 +64,8 @@ UP_S = 5.0
 PROBE_GAP_S = 0.25
 ROUTER_POLL_S = 5.0
 """The probes begin at most this long after the router has all its engines back."""
+RENEWED_LIMITS = 3
+"""After so many of a request's overall limits, renewals no longer keep a run going."""
 PROBE = (1024, 8)
 """A probe request has this many input and output tokens."""
 GENERATING = (
@@ -102,6 +106,7 @@ class Outcome:
     short_counts: fault id -> how often it struck, if that was less often than its ``count``.
     with_slack: the invariants whose time bounds were longer than in a simulation.
     unfired_rows: the "file:line" of each row of the user's defects that no machine took.
+    fired_rows: the rows of defects that some machine took.
     unreached: the decisions of ``spec/engine.toml`` whose code the run never reached.
     """
 
@@ -136,6 +141,7 @@ class Outcome:
     with_slack: frozenset[str] = frozenset()
     unfired_rows: list[str] = field(default_factory=list)
     unreached: list[str] = field(default_factory=list)
+    fired_rows: frozenset[Row] = field(default=frozenset(), repr=False)
 
     @property
     def holds(self) -> bool:
@@ -257,6 +263,7 @@ class Run:
             stayed=cluster.router.stayed,
             unfired_rows=unfired_rows(self.profile, world.machines.fired),
             unreached=chains.unreached,
+            fired_rows=frozenset(world.machines.fired),
         )
 
     def _make_world(self, stream: Stream) -> World:
@@ -414,6 +421,8 @@ class Run:
             cluster.start()
             self._advance(world, UP_S)
         world.as_explored = scenario.timing.as_explored
+        if isinstance(world, ClockedWorld):
+            world.tick_s = scenario.timing.tick_s
         world.hold()
         order = Order(world, cluster, asks_of(arrivals, scenario.timing.probes))
         if late_servers:
@@ -514,6 +523,11 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
     """
     quiet_s = quiet_time_s(timing, world.protocol, world.profile)
     aftermath_s = min(quiet_s, remembered_s(world.profile) + world.bounds.stall_s)
+    # Declared timers can renew each other for ever, and the check for leaks has to see that.
+    patience_s = (
+        RENEWED_LIMITS * world.bounds.limit_s if world.profile.declared_timers else math.inf
+    )
+    give_up_s = world.now + patience_s
     while True:
         renewals = _renewals(world)
         generates_until_s = world.env.last_due_s(GENERATING)
@@ -521,7 +535,7 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
         is_busy = max(generates_until_s, world.env.last_due_s(GENERATING)) > world.now - quiet_s / 2
         if world.last_effect_s > world.now - aftermath_s:
             _await_effect(world, world.last_effect_s, advance)
-        elif _renewals(world) == renewals and not is_busy:
+        elif (_renewals(world) == renewals or world.now > give_up_s) and not is_busy:
             break
     has_periodic_call = world.env.last_due_s(REPEATERS) > world.now
     if has_periodic_call and not world.topology.counts_attempts:

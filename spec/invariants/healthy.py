@@ -10,6 +10,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.fault_traits import kinds_with, strike_facts
 from kvpoll.spec.invariants.monitor import (
     DRAIN,
+    REPAIRED,
     Cut,
     Kind,
     Recent,
@@ -27,7 +28,7 @@ OF_REQUESTS: Final = frozenset(kinds_with("per_request"))
 They excuse no other request.
 """
 
-HARMLESS: Final = kinds_with("harmless")
+HARMLESS: Final = (*kinds_with("harmless"), REPAIRED)
 
 STRIKE_FACTS: Final = strike_facts()
 """By kind of fault, the sender's fact that shows which requests it has hit."""

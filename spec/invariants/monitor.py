@@ -66,6 +66,9 @@ STALE_RESUME: Final = "stale_resume"
 It is reported as stopped, but its writes can still land.
 """
 
+REPAIRED: Final = "repaired"
+"""In this kind of fault, an `order` loses or repeats messages, and that excuses no failure."""
+
 HELD_BACK: Final = "held_back"
 """In this kind of fault, an `order` lets time pass while it holds back all that is under way."""
 

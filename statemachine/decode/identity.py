@@ -8,6 +8,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode import receipts
 from kvpoll.statemachine.decode.finder import PeerRank
 from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.declared import is_declared
 from kvpoll.statemachine.ranks.messages import AbortAck, Answer, KeepAliveAck, Status
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -18,11 +19,15 @@ def identify(rank: Rank, routes: Iterable[PeerRank], message: Answer) -> Incarna
     routes: the prefill ranks of the room that the message names.
     """
     own = message.addressed
+    name = getattr(message, "name", "")
+    if name and not is_declared(rank, message):
+        return None
     if not rank.tracks_attempts:
         return own
     room = rank.rooms.get(own.room)
     if room is None or room.incarnation != own:
-        _step_stale(rank, message)
+        if not name:
+            _step_stale(rank, message)
         return None
     for route in routes:
         if route.node == message.node:

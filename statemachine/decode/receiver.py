@@ -2,7 +2,8 @@
 
 Its parts have one job each: ``finder`` (lookups), ``identity`` (which request a message is about),
 ``receipts`` (whose KV has arrived), ``endings`` (who must still learn of a request's end),
-``successors`` (the search for a restarted prefill) and ``failing_peers`` (for the health report).
+``successors`` (the search for a restarted prefill), ``failing_peers`` (for the health report), and
+``keep_alives`` (with the messages that a defect declares).
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ from operator import attrgetter
 from typing import ClassVar, Final, get_args
 
 from kvpoll.spec.bounded import put_newest
-from kvpoll.spec.timers import TIMERS, limiting
+from kvpoll.spec.declarations import SENDS_DECLARED, fact_of
+from kvpoll.spec.timers import limiting
 from kvpoll.spec.trace import Addressed, Fenced, Pair, engine_of, is_of
 from kvpoll.spec.vocabulary import DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
-from kvpoll.statemachine.decode import identity, receipts, repeats
+from kvpoll.statemachine.decode import identity, keep_alives, receipts, repeats
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.failing_peers import FailingPeers
 from kvpoll.statemachine.decode.finder import Finder, PeerRank, mask_of
@@ -36,7 +38,6 @@ from kvpoll.statemachine.ranks.messages import (
     AnyMessage,
     Destination,
     Goodbye,
-    KeepAlive,
     KeepAliveAck,
     Leaving,
     Metadata,
@@ -326,9 +327,7 @@ class Receiver(Rank):
         if isinstance(message, Status):
             self.receive_status(own, message)
         elif isinstance(message, KeepAliveAck):
-            # A group fails together, so one rank's answer is enough.
-            self.endings.step("SidesMet", own)
-            self.deliver("KeepAliveReceived", own)
+            keep_alives.receive(self, self.endings, own, message)
         elif isinstance(message, AbortAck):
             self.receive_ack(own, message)
         elif isinstance(message, WriteRequest):
@@ -354,7 +353,7 @@ class Receiver(Rank):
         if problem is not None:
             self._refuse_kv(own, problem)
         else:
-            self.deliver("StatusReceived", own, (index, message.outcome, cause))
+            self.deliver("StatusReceived", own, (index, message.outcome, cause), message)
         if cause not in MISROUTED:
             self.endings.answered(own, index)
 
@@ -377,7 +376,8 @@ class Receiver(Rank):
             is_from_writer = route.epoch == message.sender_epoch
             if not is_from_writer and not self.peers.confirm_quiet(route.node, route.epoch):
                 return
-        self.deliver("AbortAcknowledged", own, message.bit)
+        fact = fact_of(message.name) if message.name else "AbortAcknowledged"
+        self.deliver(fact, own, message.bit, message)
 
     def receive_write_request(self, own: Incarnation, message: WriteRequest) -> None:
         """Allow a prefill rank to write. For a failed request, the abort is the only answer."""
@@ -392,17 +392,9 @@ class Receiver(Rank):
 
     def keep_alive(self, entry: Entry) -> None:
         """Ask prefill whether it still holds a request, unless this engine cannot serve it."""
-        if self.is_stalled or (self.is_starved and not entry.pages):
-            return
-        own = entry.incarnation
-        for route in self._routes_of(own):
-            message = KeepAlive(
-                addressed=route.addressed(own),
-                node=self.node,
-                sender=own,
-                has_published=bool(entry.pages),
-            )
-            self.host.send(self.node, route.node, message)
+        if not self.is_stalled and (entry.pages or not self.is_starved):
+            own = entry.incarnation
+            keep_alives.send(self, own, self._routes_of(own), has_published=bool(entry.pages))
 
     # -- actions
 
@@ -415,6 +407,8 @@ class Receiver(Rank):
         elif action == "QuarantinePages":
             self.host.mark(self.node, "pages_quarantined")
             self._reclaim(own)
+        elif action in SENDS_DECLARED:
+            keep_alives.send_declared(self, action, own, str(argument), trigger)
         else:
             super().act(action, own, argument, trigger)
 
@@ -637,7 +631,7 @@ class Receiver(Rank):
         )
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
-        timer = TIMERS[self.role][name]
+        timer = self.machine.role.timers[name]
         if timer.limits == "record" and self.endings.expire_tombstone(incarnation):
             self.host.mark(self.node, "tombstone_extended")
             self.timers.arm(incarnation, name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final
 
+from kvpoll.spec.declarations import REPLY
 from kvpoll.spec.vocabulary import AMBIGUOUS, Incarnation, Outcome
 from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.receipts import Receipts
@@ -16,10 +17,11 @@ from kvpoll.statemachine.ranks.messages import (
     AbortAck,
     Destination,
     Inquiry,
+    KeepAliveAck,
     Metadata,
     Status,
 )
-from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.rank import Rank, Repair, Trigger
 
 SHED_PAGES: Final = 64
 """A longer page list is dropped when its room is over, and not kept until the tombstone expires."""
@@ -59,10 +61,12 @@ class DecodeRanks:
 
     def instances(self, own: Incarnation) -> list[tuple[str, int]]:
         """Return the name and epoch of every decode rank that has sent a message about a room."""
+        return [(node, theirs.epoch) for node, theirs in self._senders(own)]
+
+    def _senders(self, own: Incarnation) -> list[tuple[str, Incarnation]]:
         key = self.rank.key(own)
-        others = (*self.askers.get(key, {}).values(), *self.waiters.get(key, {}).items())
-        publishers = [(destination.node, destination.epoch) for destination in self.of(own)]
-        return publishers + [(node, theirs.epoch) for node, theirs in others]
+        publishers = [(destination.node, destination.incarnation) for destination in self.of(own)]
+        return [*publishers, *self.askers.get(key, {}).values(), *self.waiters.get(key, {}).items()]
 
     def have_found(self, own: Incarnation) -> bool:
         """Return whether a decode rank knows that this rank has the request."""
@@ -192,10 +196,24 @@ class DecodeRanks:
         for node, theirs in self.askers.get(self.rank.key(own), {}).values():
             self.acknowledge(node, theirs)
 
-    def acknowledge(self, node: str, theirs: Incarnation) -> None:
+    def send_declared(self, action: str, own: Incarnation, name: str, trigger: Trigger) -> None:
+        """Action: send a declared message to the decode ranks of a room, or answer one of them."""
+        rank = self.rank
+        peers = list(dict.fromkeys(self._senders(own)))
+        if action == REPLY:
+            peers = [(trigger.node, trigger.sender)] if isinstance(trigger, Inquiry) else []
+        elif isinstance(trigger, Repair):
+            peers = trigger.select(peers)
+        for node, theirs in peers:
+            if rank.machine.role.declared.sent[name].promises:
+                self.acknowledge(node, theirs, name)
+            else:
+                rank.host.send(rank.node, node, KeepAliveAck(theirs, rank.node, name))
+
+    def acknowledge(self, node: str, theirs: Incarnation, name: str = "") -> None:
         """Action: report that no write of a room is running, and that none will start."""
         self._backlog.withdraw(node, theirs, Metadata)
         # The bytes of a dropped write may still arrive, so decode has to fence them.
         if self.dropped is None or not self.dropped.has(node, theirs):
-            ack = AbortAck(theirs, self.bit, self.rank.node, sender_epoch=self.rank.epoch)
+            ack = AbortAck(theirs, self.bit, self.rank.node, self.rank.epoch, name)
             self.rank.host.send(self.rank.node, node, ack)

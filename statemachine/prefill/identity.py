@@ -13,6 +13,7 @@ from kvpoll.statemachine.prefill import room_uses
 from kvpoll.statemachine.prefill.attempts import Attempts
 from kvpoll.statemachine.prefill.backlog import needs_quota
 from kvpoll.statemachine.prefill.epoch_check import epoch_conflict
+from kvpoll.statemachine.ranks.declared import is_declared
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import (
     Abort,
@@ -70,9 +71,10 @@ class Identity:
         return own
 
     def of_keep_alive(self, message: KeepAlive) -> Incarnation | None:
-        """Identify a keep-alive, which never creates a room."""
+        """Identify a keep-alive or a declared message. Neither creates a room."""
         rank = self.rank
-        if not rank.renewal_s or self._is_outdated(message):
+        is_expected = is_declared(rank, message) if message.name else rank.renewal_s
+        if not is_expected or self._is_outdated(message):
             return None
         own = self.attempts.meant_by(message)
         room = rank.rooms.get(message.addressed.room)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from kvpoll.spec.declarations import fact_of
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import groups
 from kvpoll.statemachine.machine import Room
@@ -82,17 +84,22 @@ class Inbox:
             self._announced(room, message.node, nbytes=0)
 
     def receive_keep_alive(self, own: Incarnation, message: KeepAlive) -> None:
-        """Handle decode's report that it still wants a request."""
+        """Handle decode's report that it still wants a request, or a declared message."""
         rank = self.rank
         node = message.node
         theirs = message.sender
         room = rank.rooms[own.room]
         rank.peers.meet(node, Listing(theirs.epoch))
-        if room.local.poll == "Failed" or room.local.poll == "Retired":
+        is_over = room.local.poll == "Failed" or room.local.poll == "Retired"
+        if not is_over and not message.has_published:
+            self.decodes.waiters.setdefault(rank.key(own), {})[node] = theirs
+        if message.name:
+            # A decode rank's index is its TP rank.
+            rank.deliver(fact_of(message.name), own, NodeName.parse(node).tp, trigger=message)
+            return
+        if is_over:
             rank.deliver("KeepAliveReceived", own, detail=False, trigger=message)
             return
-        if not message.has_published:
-            self.decodes.waiters.setdefault(rank.key(own), {})[node] = theirs
         is_deadlocked = message.has_published and self._waits_for(node, own)
         if not rank.is_stalled and not is_deadlocked:
             is_busy = self._is_busy_since(own.room)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, get_args
 
+from kvpoll.spec.declarations import SENDS_DECLARED
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import DRAINING, Incarnation, Outcome, Poll, WriteOutcome
 from kvpoll.statemachine import decisions, placement
@@ -35,6 +36,7 @@ from kvpoll.statemachine.ranks.messages import (
     AnyMessage,
     Destination,
     Goodbye,
+    Inquiry,
     KeepAlive,
     KeepAliveAck,
     Leaving,
@@ -312,9 +314,11 @@ class Sender(Rank):
             self.decodes.notify(own, outcome_of(argument), among)
         elif action == "AcknowledgeAbort" and argument is None:
             self.decodes.acknowledge_all(own)
+        elif action in SENDS_DECLARED:
+            self.decodes.send_declared(action, own, str(argument), trigger)
         elif action not in ("AnswerDecode", "AcknowledgeAbort", "AnswerKeepAlive"):
             super().act(action, own, argument, trigger)
-        elif trigger is None or isinstance(trigger, str | Repair):
+        elif not isinstance(trigger, Inquiry):
             return  # A defect can answer a fact that no message has caused.
         elif action == "AnswerDecode":
             self.decodes.answer(own, outcome_of(argument), trigger)

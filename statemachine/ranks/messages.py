@@ -7,6 +7,8 @@ same meaning in every message:
 * addressed: the room, with the epoch of the *receiving* process as the sender knows it.
 * node, bit: the sending rank's name, and its index in the receiver's masks.
 * sender: the sending rank's own incarnation of the room, to which an answer is addressed.
+* name: that of a message which a defect declares, or "". Such a message travels as the built-in
+  one that it resembles, so the same code identifies it. Only its fact and its name differ.
 """
 
 from __future__ import annotations
@@ -136,6 +138,7 @@ class AbortAck(NamedTuple):
     bit: int
     node: str
     sender_epoch: int
+    name: str = ""
 
 
 class Status(NamedTuple):
@@ -160,6 +163,7 @@ class KeepAlive(NamedTuple):
     node: str
     sender: Incarnation
     has_published: bool
+    name: str = ""
 
 
 class KeepAliveAck(NamedTuple):
@@ -167,6 +171,7 @@ class KeepAliveAck(NamedTuple):
 
     addressed: Incarnation
     node: str
+    name: str = ""
 
 
 class WriteRequest(NamedTuple):
@@ -244,4 +249,6 @@ class AnyMessage(Protocol):
 
 def trace_name(message: AnyMessage) -> str:
     """Return the name of a message in traces, faults and hooks."""
-    return f"Status {message.outcome}" if type(message) is Status else type(message).__name__
+    if type(message) is Status:
+        return f"Status {message.outcome}"
+    return getattr(message, "name", "") or type(message).__name__

@@ -31,7 +31,7 @@ from kvpoll.statemachine.ranks.attempt_numbers import AttemptNumbers
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem
-from kvpoll.statemachine.ranks.messages import AnyMessage, Goodbye, Inquiry, Leaving, Message
+from kvpoll.statemachine.ranks.messages import AnyMessage, Goodbye, Leaving, Message
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN, Quarantine
 from kvpoll.statemachine.ranks.room_index import Counterpart, RoomIndex
@@ -57,7 +57,7 @@ class Repair(NamedTuple):
         return [record for record in records if is_of(record[0], self.peer)]
 
 
-Trigger = Inquiry | Repair | Literal["overdue"] | None
+Trigger = Message | Repair | Literal["overdue"] | None
 """Names what has caused a fact, where an action depends on it: a message that is to be answered, a
 repair, or the end of the wait for a failed request's writers.
 """

@@ -69,7 +69,7 @@ class MechanismContext:
         """Apply the faults that change a field of a message or aux row, and return its parts."""
         for fault in self.active(MESSAGE_FIELD, node):
             field = fault.parameters["field"]
-            path = message_fields.FIELDS[message].get(field)
+            path = message_fields.fields_in(message, parts).get(field)
             value = message_fields.value_for(field, fault.parameters["value"])
             matches = message.startswith(fault.parameters["message"])
             if not path or not matches:

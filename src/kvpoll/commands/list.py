@@ -16,7 +16,7 @@ from kvpoll.commands.screen import HOLDS, Screen, plural
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.event_list import summary_of
 from kvpoll.spec.invariants import INVARIANTS
-from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled, load
+from kvpoll.spec.protocol import REFERENCE, Number, Profile, Protocol, labelled, load
 from kvpoll.spec.source import BadInput, Source, nearest
 from kvpoll.spec.trace import EVENTS
 
@@ -383,6 +383,11 @@ def _decisions(protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
 
 
 def _numbers(protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
+    declared = {
+        name: Number(value, f"how long a timer of {defect.name} lasts")
+        for defect in profile.defects
+        for name, value in defect.durations_s.items()
+    }
     return [
         {
             "name": name,
@@ -390,7 +395,7 @@ def _numbers(protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
             "says": number.says or None,
             "SGLang's variable": number.env or None,
         }
-        for name, number in protocol.numbers.items()
+        for name, number in {**protocol.numbers, **declared}.items()
     ]
 
 

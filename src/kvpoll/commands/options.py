@@ -138,6 +138,11 @@ def add_changes(parser: argparse.ArgumentParser) -> None:
     """--adapter NAME, --defect NAME, --set NAME=VALUE"""
     add_adapter(parser)
     add_defects(parser)
+    add_settings(parser)
+
+
+def add_settings(parser: argparse.ArgumentParser) -> None:
+    """--set NAME=VALUE"""
     parser.add_argument(
         "--set",
         metavar="NAME=VALUE",

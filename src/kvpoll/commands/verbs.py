@@ -44,6 +44,7 @@ VERBS: Final = {
         "Check every interleaving of a small scenario and write the shortest counterexamples."
     ),
     "prove": "Prove that the protocol is safe, and neither hangs nor leaks.",
+    "check": "Give one verdict on a change to the protocol, from proof, explorer and simulator.",
     "fuzz": (
         "Search a vLLM connector or an SGLang backend for invariant violations, "
         "and shrink each to a few steps."
@@ -77,6 +78,7 @@ EXAMPLES: Final = {
     ),
     "explore": ("kvpoll explore one-room-small --profile sglang-0.5.23 --out counterexamples",),
     "prove": ("kvpoll prove", "kvpoll prove --defect source-pages-reused-at-once"),
+    "check": ("kvpoll check source-pages-reused-at-once",),
     "fuzz": ("kvpoll fuzz NixlConnector --budget 300", "kvpoll fuzz mooncake --cases 500 --jobs 4"),
     "shrink": ("kvpoll shrink sglang-21299 --profile before-sglang-21299 --invariant S7",),
     "replay": ("kvpoll run happy --record trace.jsonl", "kvpoll replay trace.jsonl"),

@@ -15,6 +15,8 @@ import operator
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
+from kvpoll.spec.declarations import fact_of
+from kvpoll.spec.declared_rows import RANKED_FACTS
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Event, NodeStarted, NodeStopped, Stepped
 from kvpoll.spec.vocabulary import Fact, Incarnation
@@ -23,14 +25,6 @@ from kvpoll.statemachine.states import Local
 
 BITS_MAX: Final = 4096
 """The largest accepted index of a peer rank, which bounds the memory of a rank mask."""
-
-INDEXED: Final = frozenset(
-    {"DestinationRegistered", "StatusReceived", "PeerAborted", "AbortAcknowledged"}
-)
-"""Facts whose detail begins with the index of a peer rank.
-
-The others begin with a mask or a count.
-"""
 
 INVALID_DETAIL: Final = (TypeError, ValueError, IndexError, AttributeError, OverflowError)
 """What a guard or an update raises when a recorded fact has an invalid detail."""
@@ -141,13 +135,15 @@ class StepChecker:
 def is_valid_detail(fact: str, detail: Any) -> bool:
     """Return whether a recorded detail is safe to pass to guards and updates.
 
-    They use its numbers as bit indices without checking them.
+    They use its numbers as bit indices without checking them. The detail of a message begins with
+    the index of a rank, and the others with a mask or a count.
     """
     parts = detail if isinstance(detail, tuple) else (detail,)
     numbers = [part for part in parts if isinstance(part, int)]
     if not numbers:
         return not isinstance(detail, float)
-    bits = numbers[0] if fact in INDEXED else numbers[0].bit_length()
+    is_indexed = fact in RANKED_FACTS or fact.endswith(fact_of(""))
+    bits = numbers[0] if is_indexed else numbers[0].bit_length()
     return bits <= BITS_MAX and min(numbers) >= 0
 
 
@@ -186,7 +182,7 @@ def describe_step(event: Stepped) -> str:
 
 def state_of(local: Local) -> str:
     """Poll and lease, and the first cause of a failure."""
-    state = f"{local.poll}/{local.lease}"
+    state = f"{local.substate or local.poll}/{local.lease}"
     return state if local.cause is None else f"{state} ({local.cause})"
 
 
@@ -207,7 +203,7 @@ def describe_handling(machine: RoomMachine, room: Room, fact: Fact) -> str:
 def describe_exits(machine: RoomMachine, local: Local) -> Iterator[str]:
     """Describe every row that leaves this poll state under the machine's profile."""
     for fact in machine.role.facts:
-        for row in machine.role.rows(local.poll, fact):
+        for row in machine.role.rows(local.substate or local.poll, fact):
             if row.to and row.to != local.poll:
                 guards = f" if {' and '.join(row.guards)}" if row.guards else ""
                 yield f"{fact}{guards} -> {row.to}"

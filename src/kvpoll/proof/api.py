@@ -60,13 +60,20 @@ def prove_quietly(
 
 
 def prove_profile(
-    profile: Profile, on_part: Callable[[str], object] = lambda role: None
+    profile: Profile,
+    on_part: Callable[[str], object] = lambda role: None,
+    only_changed: bool = False,
 ) -> ProofResult:
-    """Prove every claim, and collect the verdicts by the part that they are about."""
+    """Prove every claim, and collect the verdicts by the part that they are about.
+
+    only_changed: leave out the claims that are the reference's.
+    """
     obstacles = tuple(scope.obstacles(profile))
     by_role: dict[str, list[ClaimResult]] = {}
     verdicts: dict[Name, PropertyResult] = {}
     for claim in claims_of(profile) if scope.uses_tables(profile) else ():
+        if only_changed and not scope.differs(claim):
+            continue
         on_part(claim.role)
         result = prove_claim(claim)
         by_role.setdefault(claim.role, []).append(result)

@@ -11,8 +11,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvpoll.proof.claims import CLAIMS, exchanges
+from kvpoll.proof.claims.claim import Claim
 from kvpoll.proof.claims.rooms import STAGES
 from kvpoll.proof.claims.sender import promises_in
+from kvpoll.spec.declarations import ROLES
 from kvpoll.spec.protocol import REFERENCE, Profile, load
 from kvpoll.spec.tables import Role
 
@@ -23,6 +25,19 @@ PROVED_DECISIONS: Final = ("dp_lookup",)
 def uses_tables(profile: Profile) -> bool:
     """Return whether the profile's ranks run the tables at all."""
     return profile["transfer"] != "pull"
+
+
+def differs(claim: Claim) -> bool:
+    """Return whether a claim may have another verdict than under the reference.
+
+    Other claims rely on those of the rooms, so these always count.
+    """
+    profile = claim.profile
+    reference = load().profiles[REFERENCE]
+    if any(profile[name] != value for name, value in reference.values.items()):
+        return True
+    tables = claim.tables()
+    return any(name in ROLES or profile.roles[name] != reference.roles[name] for name in tables)
 
 
 def obstacles(profile: Profile) -> Iterator[str]:
@@ -45,7 +60,7 @@ def obstacles(profile: Profile) -> Iterator[str]:
     for name, role in profile.roles.items():
         if name not in proved_tables and role != reference.roles[name]:
             yield f"the table {name} is changed, and has no proof"
-    for name in ("sender", "receiver"):
+    for name in ROLES:
         yield from _room_obstacles(profile.roles[name])
 
 

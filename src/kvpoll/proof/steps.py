@@ -12,7 +12,10 @@ from kvpoll.statemachine.machine import Actions, IllegalFact, Machine
 
 
 class Step(NamedTuple):
-    """Records one step. After an illegal fact the state is the same, and there are no actions."""
+    """Records one step. After an illegal fact the state is the same, and there are no actions.
+
+    declared: the declared fact that has come, if ``fact`` only has the same meaning.
+    """
 
     before: Any
     fact: str
@@ -21,6 +24,7 @@ class Step(NamedTuple):
     actions: Actions = ()
     rows: tuple[Row, ...] = ()
     is_legal: bool = True
+    declared: str = ""
 
     def times(self, action: str) -> int:
         """Return how often the step has ordered this action."""

@@ -105,6 +105,10 @@ def _verdict(
 
 def _violated(claim: Claim, wanted: Property, found: Counterexample) -> PropertyResult:
     *earlier, last = found.steps
+    decisive = [last] if found.cycle_from is None else found.steps[found.cycle_from :]
+    if objection := claim.objection(wanted, found.start, decisive):
+        rows = [row for step in decisive for row in step.rows if row.defect]
+        return not_proved(claim, wanted, objection, rows)
     of_defects = [row for step in earlier for row in step.rows if row.defect]
     with_effect = [row for row in last.rows if row.defect or not row.end]
     return PropertyResult(

@@ -5,6 +5,7 @@ Read in this order:
 ``claim`` has the form of a claim.
 ``rooms``, ``sender`` and ``receiver``: no room is unsafe. ``rooms`` has what both sides share,
 above all the meaning of prefill's messages. ``exchanges`` has the order in which they are answered.
+``declared`` extends both to the words of a user's defect.
 ``progress``, ``sender_progress`` and ``receiver_progress``: no room hangs or leaks.
 ``receipts``: decode accepts only its own KV.
 ``registry``, ``registration`` and ``lookup``: decode finds prefill's ranks.

@@ -163,7 +163,8 @@ class Claim(ABC):
             transition = Transition(move.step, (), situation)
         elif self.can_happen(situation, fact, detail):
             step = self.take(state, fact, detail)
-            move = Move(earlier, step, self.remember(earlier, step))
+            meant = self.meaning_of(step)
+            move = Move(earlier, meant, self.remember(earlier, meant))
             transition = Transition(step, self._broken_by(move), self.next_situation(move))
         else:
             return None
@@ -189,6 +190,10 @@ class Claim(ABC):
     def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
         """Return whether the assumptions allow a fact now."""
         return True
+
+    def meaning_of(self, step: Step) -> Step:
+        """Return a step in the built-in words, which are all that the properties know."""
+        return step
 
     def remember(self, history: Any, step: Step) -> Any:
         """Return the history with a step added."""
@@ -221,6 +226,13 @@ class Claim(ABC):
     @abstractmethod
     def healthy_run(self, ranks: int) -> Iterator[tuple[str, Any]]:
         """Yield the facts and details of a run without faults."""
+
+    def objection(self, broken: Property, start: Situation, steps: Sequence[Step]) -> str:
+        """Return why a counterexample may show no bug, or "".
+
+        steps: those that repeat for ever, or else the last one.
+        """
+        return ""
 
     def is_small(self, situation: Situation) -> bool:
         """Return whether the search for counterexamples should go on from a situation."""

@@ -14,7 +14,6 @@ from kvpoll.proof.claims import rooms
 from kvpoll.proof.claims.claim import (
     NO_ILLEGAL_FACT,
     Assumption,
-    Claim,
     Duty,
     Move,
     Property,
@@ -23,9 +22,9 @@ from kvpoll.proof.claims.claim import (
     eventually,
     finitely_often,
 )
+from kvpoll.proof.claims.declared import DeclaredClaim
 from kvpoll.proof.steps import Step
 from kvpoll.spec.protocol import Profile
-from kvpoll.spec.timers import TIMERS, limiting
 from kvpoll.statemachine.ranks.rank import LIVE
 
 REQUEST_ENDS: Final = Property(
@@ -79,7 +78,6 @@ ASSUMPTIONS: Final = (
 )
 
 FINAL: Final = ("Success", "Failed")
-_TIMEOUTS: Final = limiting("request") | limiting("announcement")
 
 
 class RoomHistory(NamedTuple):
@@ -124,7 +122,7 @@ def _can_be_cleared(poll: str, room: RoomHistory) -> bool:
     return room.is_opened and not room.is_cleared and poll not in LIVE
 
 
-class ProgressClaim(Claim):
+class ProgressClaim(DeclaredClaim):
     """Checks a room's progress. Its history has a ``RoomHistory`` in the field ``room``.
 
     SAFETY: the claim of the same table, whose facts have the same details.
@@ -140,7 +138,11 @@ class ProgressClaim(Claim):
 
     def __init__(self, profile: Profile) -> None:
         super().__init__(profile)
-        timer_duties = map(_timer_fires, TIMERS[self.role])
+        timers = profile.roles[self.role].timers
+        self._timeouts = {
+            name for name, timer in timers.items() if timer.limits in ("request", "announcement")
+        }
+        timer_duties = map(_timer_fires, timers)
         self.duties = (*timer_duties, _RENEWALS_END, _ENGINE_RELEASES, *self.OWN_DUTIES)
 
     def details(self, fact: str) -> Sequence[Any]:
@@ -167,14 +169,14 @@ class ProgressClaim(Claim):
     def may_fail(self, move: Move) -> bool:
         """Return whether a fact is a reason to fail a request."""
         if move.step.fact == "DeadlineReached":
-            return move.step.detail in _TIMEOUTS - move.earlier.room.unrenewed
+            return move.step.detail in self._timeouts - move.earlier.room.unrenewed
         return self.must_fail(move)
 
     def room_after(self, history: Any, step: Step) -> RoomHistory:
         """Return the history's ``room`` with a step added."""
         room: RoomHistory = history.room
         timers = _timers_after(room.timers, step)
-        unrenewed = timers if self.is_sign_of_life(history, step) else room.unrenewed & timers
+        unrenewed = timers & (room.unrenewed | self._to_renew(history, step, timers))
         opens = step.accepts("RequestOpened") and not step.times("RejectRequest")
         has_pages = room.holds_pages or step.fact == "PagesReserved"
         outcome = _outcome_in(step.after.poll, room.outcome)
@@ -187,6 +189,15 @@ class ProgressClaim(Claim):
             holds_pages=has_pages and not step.times("ReleasePages"),
             outcome=outcome,
         )
+
+    def _to_renew(self, history: Any, step: Step, running: frozenset[str]) -> set[str]:
+        """Return the timers that a step must restart. A declared one names its signs of life."""
+        declared = self.declared.timers
+        fact = step.declared or step.fact
+        names = {name for name, timer in declared.items() if fact in timer.renewed_by}
+        if self.is_sign_of_life(history, step):
+            names |= running - declared.keys()
+        return names
 
     def violations(self, move: Move) -> Iterator[Property]:
         step = move.step

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import rooms
-from kvpoll.proof.claims.claim import Assumption, Move, Property, Situation, Size
+from kvpoll.proof.claims.claim import Assumption, Lemma, Move, Property, Situation, Size
 from kvpoll.proof.claims.rooms import CAUSE, INDEX, PROMISES, REQUIRED, Promise, is_subset
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
 from kvpoll.proof.symbolic.values import Mask
+from kvpoll.spec.protocol import Profile
+from kvpoll.statemachine.declared import value_of
 from kvpoll.statemachine.machine import ABSENT
 
 ASSUMPTIONS: Final = (
@@ -84,7 +87,7 @@ class ReceiverClaim(rooms.RoomClaim):
     start = Situation(ABSENT, ReceiverHistory(**rooms.variables(writers=Mask)))
     # A prefill rank that is named and no writer is a dummy.
     sizes = (Size(1, 1), Size(2, 2), Size(1, 2), Size(3, 3))
-    lemmas = (
+    lemmas: tuple[Lemma, ...] = (
         lambda state, history: is_subset(state.drained & history.writers, history.quiet),
         lambda state, history: is_subset(state.arrived, history.writers & history.delivered),
         lambda state, history: is_subset(history.delivered, history.quiet),
@@ -95,6 +98,10 @@ class ReceiverClaim(rooms.RoomClaim):
         lambda state, history: is_subset(history.writers, history.quiet),
         lambda state, history: is_subset(history.writers, history.delivered),
     )
+
+    def __init__(self, profile: Profile) -> None:
+        super().__init__(profile)
+        self.lemmas += tuple(partial(_has_only_quiet_writers, name) for name in self.declared.sets)
 
     def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
         return is_possible(situation.history.writers, fact, detail)
@@ -129,6 +136,10 @@ class ReceiverClaim(rooms.RoomClaim):
 
     def describe(self, history: ReceiverHistory) -> str:
         return describe_writers(history.writers)
+
+
+def _has_only_quiet_writers(name: str, state: Any, history: ReceiverHistory) -> bool:
+    return is_subset(value_of(state.sets, name) & history.writers, history.quiet)
 
 
 def describe_writers(writers: int) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import progress, receiver, rooms
@@ -21,6 +22,9 @@ from kvpoll.proof.claims.rooms import is_subset
 from kvpoll.proof.claims.sender_progress import ACKNOWLEDGES
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.values import Mask
+from kvpoll.spec.declarations import SENDS_DECLARED, fact_of
+from kvpoll.spec.protocol import Profile
+from kvpoll.spec.tables import Role
 from kvpoll.spec.timers import limiting
 from kvpoll.statemachine.machine import ABSENT
 from kvpoll.statemachine.ranks.rank import LIVE
@@ -71,8 +75,28 @@ def _asks_silent_rank(move: Move) -> bool:
     return asks and bool(_silent(step.before, earlier))
 
 
-def _hears_silent_rank(move: Move) -> bool:
+def _sent_only_once(sender: Role) -> set[str]:
+    """Return the facts of the declared messages that a sender sends only as it frees its pages.
+
+    Decode cannot get one of them again by repeating its abort.
+    """
+    cells = sender.cells.items()
+    if any("Released" in key and row.to in sender.leases for key, rows in cells for row in rows):
+        return set()
+    repeated = {
+        arguments[0]
+        for _, rows in cells
+        for row in rows
+        for action, arguments in row.actions
+        if action in SENDS_DECLARED and row.to != "Released"
+    }
+    return {fact_of(name) for name in sender.declared.sent.keys() - repeated}
+
+
+def _hears_silent_rank(sent_only_once: Collection[str], move: Move) -> bool:
     earlier, step, _ = move
+    if step.declared in sent_only_once:
+        return False
     ranks = 1 << step.detail if step.fact == "AbortAcknowledged" else _ranks_gone(earlier, step)
     return bool(ranks & _silent(step.before, earlier))
 
@@ -103,7 +127,6 @@ class ReceiverProgressClaim(progress.ProgressClaim):
         "WritesRefused": lambda poll, history: history.has_routes and poll not in LIVE,
     }
     OWN_DUTIES = (
-        eventually("a silent rank answers", happens=_hears_silent_rank, once=_asks_silent_rank),
         finitely_often("fewer ranks are silent", _silence_shrinks, unless=_silence_grows),
     )
 
@@ -128,6 +151,28 @@ class ReceiverProgressClaim(progress.ProgressClaim):
         lambda state, history: is_subset(history.gone, state.drained),
         lambda state, history: not is_subset(state.contacted, state.drained),
     )
+
+    def __init__(self, profile: Profile) -> None:
+        super().__init__(profile)
+        hears = partial(_hears_silent_rank, _sent_only_once(profile.roles["sender"]))
+        answers = eventually("a silent rank answers", happens=hears, once=_asks_silent_rank)
+        self.duties = (*self.duties, answers)
+
+    def objection(self, broken: Property, start: Situation, steps: Sequence[Step]) -> str:
+        """A rank that only a declared set has counted is still silent to ``_silent``.
+
+        So in such a run it may answer for ever, in place of those that are really awaited.
+        """
+        if broken not in (progress.PAGES_RETURN, progress.ROOM_DELETED):
+            return ""
+        acks = [step for step in steps if step.fact in ("AbortAcknowledged", *self.quiet_facts)]
+        answering = sum({1 << step.detail for step in acks})
+        if any(step.after.sets and step.after.contacted & ~answering for step in acks):
+            return (
+                "the proof cannot tell that every rank gets into your set in the end; "
+                "also count each acknowledgement with note_drain"
+            )
+        return ""
 
     def can_happen(self, situation: Situation, fact: str, detail: Any) -> bool:
         if fact == "RoutesResolved" and not detail[0]:

@@ -6,7 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple
 
 from kvpoll.proof.claims import exchanges
-from kvpoll.proof.claims.claim import Assumption, Claim, Move, Property, Situation
+from kvpoll.proof.claims.claim import Assumption, Move, Property, Situation
+from kvpoll.proof.claims.declared import INDEX as INDEX
+from kvpoll.proof.claims.declared import DeclaredClaim, changes_declared_state
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
 from kvpoll.proof.symbolic.values import Count, Mask, Text, Unknown
@@ -90,7 +92,6 @@ ASSUMPTIONS: Final = (
     ),
 )
 
-INDEX: Final = Variable("index", Count)
 REQUIRED: Final = Variable("required", Count)
 CAUSE: Final = Variable("reported_cause", Text)
 
@@ -138,7 +139,7 @@ _STATE_VARIABLES: Final = variables(
 )
 
 
-class RoomClaim(Claim):
+class RoomClaim(DeclaredClaim):
     """Checks the properties that mean the same on both sides.
 
     Both histories have ``has_pages`` (the engine has given the room pages), ``is_cleared`` (it has
@@ -176,8 +177,16 @@ class RoomClaim(Claim):
         if _rejects_owner(step):
             yield ONE_REQUEST
         has_moved_on = STAGES.get(step.after.poll, 0) > STAGES.get(step.before.poll, 0)
-        if not has_moved_on and exchanges.restarts(self.role, step.fact, step.actions):
+        if not has_moved_on and self.exchanges.restarts(self.role, step):
             yield NO_STORM
+
+    def objection(self, broken: Property, start: Situation, steps: Sequence[Step]) -> str:
+        if broken == NO_STORM and changes_declared_state(steps):
+            return (
+                "this answer may restart an exchange, unless your substates or variables end it; "
+                "limit it with a counter that no row clears"
+            )
+        return ""
 
     def next_situation(self, move: Move) -> Situation | None:
         return stored(move)
@@ -201,7 +210,8 @@ def stored(move: Move) -> Situation | None:
 def state_template(state: Local) -> Local:
     """Put a variable into each unbounded field of a room."""
     cause: Any = None if state.cause is None else _KEPT_CAUSE
-    return state._replace(cause=cause, **_STATE_VARIABLES)
+    sets: Any = tuple([(name, Variable(f"set {name}", Mask)) for name, _ in state.sets])
+    return state._replace(cause=cause, sets=sets, **_STATE_VARIABLES)
 
 
 def _keeps_order(before: str, after: str, is_cleared: bool) -> bool:

@@ -14,7 +14,6 @@ def claim(monkeypatch, release, features=None):
     """Make both sides report this release, and prefill register it or these features."""
     hello = wire.as_command(wire.Hello(release))
     monkeypatch.setattr(wire, "HELLO", hello)
-    monkeypatch.setattr(probes, "HELLO", hello)
     monkeypatch.setattr(wire, "FEATURES", (wire.RUNS + release,) if features is None else features)
 
 
