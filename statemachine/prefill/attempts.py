@@ -312,7 +312,7 @@ class Attempts:
             self._await_request(message)
 
     def _await_request(self, message: KeepAlive) -> None:
-        if not message.has_published:
+        if not message.has_published and not message.name:
             self.unread.add(message)
             if self.conflicts is not None:
                 self.rank.timers.repeat(CONFLICT_CHECK_S, self.conflicts.check)

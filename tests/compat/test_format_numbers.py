@@ -61,8 +61,8 @@ def test_each_bundled_defect_with_needs_has_format_2():
 
 def test_a_later_defect_format_is_refused_by_its_number(tmp_path):
     path = tmp_path / "later.toml"
-    path.write_text('format = 3\ntitle = "later"\nunknown_key = 1\n')
+    path.write_text('format = 4\ntitle = "later"\nunknown_key = 1\n')
     with pytest.raises(
-        BadInput, match="unknown defect format 3; this kvpoll reads format = 1 or 2"
+        BadInput, match="unknown defect format 4; this kvpoll reads format = 1 to 3"
     ):
         load().read_defect(Source(str(path), path.read_text()))

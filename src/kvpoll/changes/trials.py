@@ -126,7 +126,10 @@ def _of_timers(profile: Profile) -> Iterator[Trial]:
 
 def _of_groups() -> Iterator[Trial]:
     faults = {"total": 2, "decode_abort": 1, "write_partial": 1}
-    writers = _small("two prefill ranks, an abort and a failed write", faults)
+    yield Trial("abort", "explorer", _small("an abort and a failed write", faults))
+
+    faults = {"total": 1, "decode_abort": 1, "write_partial": 1}
+    writers = _small("two prefill ranks, and an abort or a failed write", faults)
     writers["topology"]["prefill"] |= {"tp": 2}
     yield Trial("two-writers", "explorer", writers)
 

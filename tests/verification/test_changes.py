@@ -1,0 +1,122 @@
+"""Every tool carries out a change from its one file, and ``kvpoll check`` gives a verdict on it."""
+
+import json
+import shlex
+from pathlib import Path
+
+import pytest
+from support.changes import LEASE, QUIET, RECEIPT, with_mistake
+
+from kvpoll import sim
+from kvpoll.cli import main
+from kvpoll.sim.hooks import TransportHooks
+
+REQUEST = {"at_s": 1, "input_tokens": 512, "output_tokens": 2}
+ONE_PAGE = {"kv_pages": 1, "rows": 1}
+SLOW_PROMPT = {
+    "format": 6,
+    "title": "a prompt takes 4 s",
+    "topology": {
+        "answers_take_pages": False,
+        "prefill": {**ONE_PAGE, "tokens_per_s": 128},
+        "decode": ONE_PAGE,
+    },
+    "workload": {"kind": "requests", "requests": [REQUEST]},
+    "timing": {"hostile_s": 12, "probes": 0},
+}
+CLOCK = {"hostile_s": 12, "probes": 0, "tick_s": 0.5}
+SHORT_LEASE = {"defects": [LEASE], "values": {"lease_s": 2, "heartbeat_s": 0.5}}
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder_of_its_own(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def causes_in(scenario, **options):
+    with Path("trace.jsonl").open("w") as trace:
+        sim.run(scenario, record=trace, **options)
+    return Path("trace.jsonl").read_text().partition("\n")[2]
+
+
+@pytest.mark.filterwarnings("ignore:.*")
+@pytest.mark.slow
+def test_a_fault_and_a_hook_name_a_declared_message():
+    class SendsNoRenewal(TransportHooks):
+        """renewals are never sent"""
+
+        def send(self, message):
+            if message.name != "Renew":
+                super().send(message)
+
+    loss = {"kind": "message_loss", "target": "D0", "message": "Renew", "count": 20}
+    assert "lease_expired" not in causes_in(SLOW_PROMPT, **SHORT_LEASE)
+    assert "lease_expired" in causes_in({**SLOW_PROMPT, "fault": [loss]}, **SHORT_LEASE)
+    assert "lease_expired" in causes_in(SLOW_PROMPT, hooks=[SendsNoRenewal], **SHORT_LEASE)
+
+
+@pytest.mark.slow
+def test_a_trace_with_declared_words_is_validated_and_drawn(capsys):
+    change = ["--defect", str(RECEIPT)]
+    assert main(["run", "happy", *change, "--record", "trace.jsonl"]) in (0, 4)
+    assert main(["validate", "trace.jsonl", *change]) in (0, 4)
+    assert main(["view", "happy", *change, "--out", "run.html"]) == 0
+    assert "Receipt" in Path("run.html").read_text(encoding="utf-8")
+    capsys.readouterr()
+    assert main(["diagram", "receiver", *change]) == 0
+    assert "Publishing" in capsys.readouterr().out
+
+
+def is_confirmed(scenario, profile):
+    result = sim.explore(scenario, profile=profile, only=["L8"], first=True)
+    return bool(result.counterexamples) and result.save("L8") is not None
+
+
+@pytest.mark.slow
+def test_a_failure_after_a_lost_message_replays():
+    scenario = {**SLOW_PROMPT, "timing": CLOCK, "faults": {"message_loss": 1}}
+    assert is_confirmed(scenario, "reference+lost-messages-stay-lost,waiting_timeout_s=5")
+
+
+def test_a_counterexample_replays_if_an_iteration_outlasts_a_tick():
+    topology = {
+        "answers_take_pages": False,
+        "prefill": {"kv_pages": 2, "rows": 2},
+        "decode": {"kv_pages": 1, "rows": 2, "iteration_s": 1},
+    }
+    requests = [{**REQUEST, "output_tokens": 6}, {**REQUEST, "at_s": 1.5}]
+    workload = {"kind": "requests", "requests": requests}
+    scenario = {**SLOW_PROMPT, "timing": CLOCK, "topology": topology, "workload": workload}
+    timeouts = "admission_timeout_s=3,bootstrap_timeout_s=3.5"
+    assert is_confirmed(scenario, f"reference+deadlines-are-fixed,{timeouts}")
+
+
+def checked(path, capsys, *options):
+    status = main(["check", str(path), "--json", *options])
+    return status, json.loads(capsys.readouterr().out)
+
+
+def test_a_file_without_rows_has_no_verdict(capsys):
+    Path("empty.toml").write_text('title = "nothing yet"\n')
+    assert checked("empty.toml", capsys)[0] == 4
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("mistake", "tool"),
+    [("first-report-frees", "proof"), ("quiet-too-soon", "proof"), ("no-second-receipt", "explorer")],
+)
+def test_a_wrong_change_breaks(mistake, tool, tmp_path, capsys):
+    status, result = checked(with_mistake(mistake, tmp_path), capsys)
+    last = result["parts"][-1]
+    assert (status, last["tool"]) == (1, tool)
+    if tool != "proof":
+        assert main(shlex.split(last["repeat"])[1:]) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_set_of_acknowledgements_is_proved_and_holds(capsys):
+    status, result = checked(QUIET, capsys, "--seeds", "1")
+    assert (status, result["unreached"]) == (0, [])
