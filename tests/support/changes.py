@@ -10,7 +10,6 @@ EXAMPLES = ROOT / "examples/changes"
 LEASE, QUIET, RECEIPT = (EXAMPLES / f"{name}.toml" for name in ("lease", "quiet", "receipt"))
 
 MISTAKES = {
-    "no-beat-in-the-queue": (LEASE, 'during = ["WaitingForInput"]', 'during = ["Exposed"]'),
     "first-report-frees": (QUIET, "if all_silent", "if silent"),
     "quiet-too-soon": (QUIET, ", no_write_outstanding -> Released:", " -> Released:"),
     "no-second-receipt": (RECEIPT, '"+ WaitingForInput, Transferring: Reply', '# "'),

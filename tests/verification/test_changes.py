@@ -1,11 +1,13 @@
 """Every tool carries out a change from its one file, and ``kvpoll check`` gives a verdict on it."""
 
 import json
+import re
 import shlex
 from pathlib import Path
 
 import pytest
 from support.changes import LEASE, QUIET, RECEIPT, with_mistake
+from support.snippets import snippets
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -120,3 +122,46 @@ def test_a_wrong_change_breaks(mistake, tool, tmp_path, capsys):
 def test_a_set_of_acknowledgements_is_proved_and_holds(capsys):
     status, result = checked(QUIET, capsys, "--seeds", "1")
     assert (status, result["unreached"]) == (0, [])
+
+
+def write_the_tutorials_files():
+    *parts, scenario = snippets("docs/change.md", "toml")
+    Path("lease.toml").write_text("\n".join(parts))
+    Path("lossy.toml").write_text(scenario)
+
+
+def correct_the_tutorials_lease():
+    [diff] = snippets("docs/change.md", "diff")
+    wrong, right = re.findall(r"^[-+](.*)", diff, re.MULTILINE)
+    Path("lease.toml").write_text(Path("lease.toml").read_text().replace(wrong, right))
+
+
+def test_the_tutorial_ends_with_the_example_and_its_comparison(capsys):
+    write_the_tutorials_files()
+    correct_the_tutorials_lease()
+    assert Path("lease.toml").read_text() == LEASE.read_text()
+    assert main(shlex.split(snippets("docs/change.md", "sh")[-1])[1:]) == 0
+    assert snippets("docs/change.md", "text")[-1] in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_the_tutorials_mistake_is_caught(capsys):
+    write_the_tutorials_files()
+    status, result = checked("lease.toml", capsys)
+    [finding] = result["parts"][-1]["findings"]
+    assert (status, finding["name"]) == (1, "L8")
+    assert "lease_expired" in finding["evidence"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_the_finished_lease_holds(capsys):
+    assert checked(LEASE, capsys)[0] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.long
+def test_a_row_that_can_never_fire_is_named(tmp_path, capsys):
+    status, result = checked(with_mistake("repeats-not-counted", tmp_path), capsys)
+    assert status == 4
+    assert "no_receipt" in result["unreached"][0]
