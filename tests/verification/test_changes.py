@@ -6,11 +6,12 @@ import shlex
 from pathlib import Path
 
 import pytest
-from support.changes import LEASE, QUIET, RECEIPT, with_mistake
+from support.changes import LEASE, QUIET, RECEIPT, profile_of, with_mistake
 from support.snippets import snippets
 
 from kvpoll import sim
 from kvpoll.cli import main
+from kvpoll.proof.api import prove_profile
 from kvpoll.sim.hooks import TransportHooks
 
 REQUEST = {"at_s": 1, "input_tokens": 512, "output_tokens": 2}
@@ -107,7 +108,11 @@ def test_a_file_without_rows_has_no_verdict(capsys):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("mistake", "tool"),
-    [("first-report-frees", "proof"), ("quiet-too-soon", "proof"), ("no-second-receipt", "explorer")],
+    [
+        ("first-report-frees", "proof"),
+        ("quiet-too-soon", "proof"),
+        ("no-second-receipt", "explorer"),
+    ],
 )
 def test_a_wrong_change_breaks(mistake, tool, tmp_path, capsys):
     status, result = checked(with_mistake(mistake, tmp_path), capsys)
@@ -165,3 +170,27 @@ def test_a_row_that_can_never_fire_is_named(tmp_path, capsys):
     status, result = checked(with_mistake("repeats-not-counted", tmp_path), capsys)
     assert status == 4
     assert "no_receipt" in result["unreached"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("sending", "is_needless"),
+    [
+        ("AbortRequested = ['+ Failed: Send(Stop)']", False),
+        ("LinkRestored = ['+ Bootstrapping: Send(Stop)']", True),
+    ],
+)
+def test_only_a_message_about_a_failure_may_fail_a_request(sending, is_needless):
+    Path("stop.toml").write_text(f"""
+        title = "decode can stop a request"
+        causes = ["stopped"]
+        messages.Stop = {{ to = "sender" }}
+        receiver.{sending}
+        sender.StopReceived = [
+          "+ Bootstrapping -> Failed because stopped:",
+          "    CancelDeadline(bootstrap), NotifyDecode(Failed)",
+        ]
+    """)
+    result = prove_profile(profile_of(Path("stop.toml")), only_changed=True)
+    assert ("succeeds" in [found.name for found in result.failures]) == is_needless

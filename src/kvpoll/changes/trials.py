@@ -75,9 +75,7 @@ def trials_for(profile: Profile) -> Iterator[Trial]:
     yield Trial("load", "simulator", _under_load(), draws=True)
 
     faults = {"total": 2, **dict.fromkeys(ANY_FAULT, 1)}
-    two_chunks = _small("two writes, and any two faults", faults)
-    two_chunks["workload"]["requests"][0]["input_tokens"] = 2 * TOKENS
-    two_chunks["topology"] |= {"chunk_tokens": TOKENS, "prefill": _side(2), "decode": _side(2)}
+    two_chunks = _two_chunks("two writes, and any two faults", faults)
     yield Trial("every-fault", "simulator", _with_every_fault(), draws=True, is_extra=True)
     yield Trial("two-faults", "explorer", two_chunks, is_extra=True)
 
@@ -117,6 +115,12 @@ def _of_timers(profile: Profile) -> Iterator[Trial]:
     slow["faults"] = {"message_loss": 1}
     slow["timing"] |= clock
     yield Trial("slow-prompt", "explorer", slow)
+
+    chunk_s = min(wait_s, WAIT_MAX_S / 2)
+    chunks = _two_chunks(f"a prompt has two chunks, and each takes {chunk_s:g} s", {})
+    chunks["topology"]["prefill"] |= {"tokens_per_s": TOKENS / chunk_s}
+    chunks["timing"] |= {**clock, "hostile_s": 2 * chunk_s + 2}
+    yield Trial("slow-chunks", "explorer", chunks)
 
     limits = [limit for name in ROLES for limit in profile.roles[name].declared.counters.values()]
     count = min(EARLY_TIMERS_MAX, max(2, 1 + max(limits, default=0)))
@@ -167,6 +171,13 @@ def _small(title: str, faults: dict[str, int]) -> Document:
         "timing": {"hostile_s": 20, "probes": 0},
         "faults": faults,
     }
+
+
+def _two_chunks(title: str, faults: dict[str, int]) -> Document:
+    scenario = _small(title, faults)
+    scenario["workload"]["requests"][0]["input_tokens"] = 2 * TOKENS
+    scenario["topology"] |= {"chunk_tokens": TOKENS, "prefill": _side(2), "decode": _side(2)}
+    return scenario
 
 
 def _slow_prompt(wait_s: float, fault: str) -> Document:

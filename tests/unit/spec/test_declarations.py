@@ -30,7 +30,7 @@ MISTAKES = {
     "[receiver]\nCleared = ['+ Failed: Reply(Hello)']": "use Send",
     "[receiver]\nCleared = ['+ Failed: Send(Hello, peer)']": "no payload",
     f"[sender]\n{TIMER}DeadlineReached = ['+ Transferring if timer_is_grace -> Failed because "
-    "aborted']": 'limits = "request"',
+    "transfer_timeout']": 'limits = "request"',
     f"[sender]\n{TIMER}DeadlineReached = ['+ Draining if timer_is_grace -> Released: "
     "ReleasePages']": "rests on clocks",
 }

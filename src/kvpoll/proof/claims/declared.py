@@ -16,8 +16,9 @@ from kvpoll.proof.claims.claim import Claim, Situation, Transition
 from kvpoll.proof.steps import Step
 from kvpoll.proof.symbolic.templates import Variable
 from kvpoll.proof.symbolic.values import Count
-from kvpoll.spec.declarations import REPLY, SENDS_DECLARED, fact_of
+from kvpoll.spec.declarations import REPLY, ROLES, SENDS_DECLARED, fact_of
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.tables import Role
 from kvpoll.statemachine.declared import has_all_peers
 from kvpoll.statemachine.states import Local
 
@@ -29,6 +30,7 @@ class DeclaredClaim(Claim):
     """Adds the declared facts and timers to the claim about a sender or a receiver.
 
     quiet_facts: those of the messages that promise quiet.
+    failure_facts: those of the messages that the other side sends only for a failed request.
     """
 
     def __init__(self, profile: Profile) -> None:
@@ -37,6 +39,8 @@ class DeclaredClaim(Claim):
         self.exchanges = exchanges.Exchanges(profile)
         received = self.declared.received
         self.quiet_facts = {fact_of(name) for name in received if received[name].promises}
+        [peer] = [profile.roles[name] for name in ROLES if name != self.role]
+        self.failure_facts = set(map(fact_of, received.keys() - _sent_without_failure(peer)))
         self._declared_facts = self.declared.facts
         self.lemmas += tuple(partial(_lacks_a_peer, name) for name in self.declared.sets)
 
@@ -69,6 +73,18 @@ class DeclaredClaim(Claim):
 
     def describe_state(self, state: Local) -> str:
         return state.substate or state.poll
+
+
+def _sent_without_failure(role: Role) -> set[str]:
+    """Return the declared messages that a role can send for a request that has not failed."""
+    return {
+        arguments[0]
+        for (state, _), rows in role.cells.items()
+        for row in rows
+        for action, arguments in row.actions
+        if action in SENDS_DECLARED
+        and {"Failed", "Draining", "Quarantined"}.isdisjoint(map(role.poll_of, (state, row.to)))
+    }
 
 
 def _lacks_a_peer(name: str, state: Local, _history: object) -> bool:

@@ -170,7 +170,8 @@ class ProgressClaim(DeclaredClaim):
         """Return whether a fact is a reason to fail a request."""
         if move.step.fact == "DeadlineReached":
             return move.step.detail in self._timeouts - move.earlier.room.unrenewed
-        return self.must_fail(move)
+        fact = move.step.declared or move.step.fact
+        return fact in self.failure_facts or self.must_fail(move)
 
     def room_after(self, history: Any, step: Step) -> RoomHistory:
         """Return the history's ``room`` with a step added."""
