@@ -127,7 +127,6 @@ def explore(
     make_cluster = _cluster_class(scenario, profile)
     has_clock = scenario.timing.tick_s > 0
     known = protocol.invariants
-    wanted = known.keys() & (limits.only or known)
     whole_plan = plan_faults(scenario, protocol, profile)
     plan = supported(whole_plan, scenario, profile)
     shares_rooms = reuses_rooms(asks, plan.by_kind) and not scenario.topology.counts_attempts
@@ -135,7 +134,7 @@ def explore(
     if has_clock:
         bounds = scenario.topology.bounds(bounds)._replace(failing_s=0.0)
         reductions = reductions & WITH_CLOCK
-    checkers = judges(bounds, tuple(wanted), known)
+    checkers = judges(bounds, tuple(known.keys() & (limits.only or known)), known)
     if known.keys() - INVARIANTS.keys():
         # A user's invariant may tell the causes apart that this reduction merges.
         reductions -= {"causes"}
@@ -157,7 +156,6 @@ def explore(
 
     coverage = {each.invariant: each.coverage for each in checkers}
     gaps = [*gaps_of(scenario, protocol, profile, whole_plan, result.broken), *result.gaps]
-    unjudged = _left_unchecked(result, coverage, gaps, limits, known)
     fired = frozenset(row for each in machines for row in each.fired)
     explored = Explored(
         scenario=scenario,
@@ -169,7 +167,7 @@ def explore(
         bytes=result.reached.bytes,
         stopped=result.stopped,
         broken=result.broken,
-        unjudged=unjudged,
+        unjudged=_left_unchecked(result, coverage, gaps, limits, known),
         unfired=_unfired(plan, result.witnessed),
         marks=frozenset(result.witnessed.marks),
         coverage=coverage,

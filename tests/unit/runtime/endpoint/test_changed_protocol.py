@@ -7,9 +7,17 @@ from support.endpoint_stage import LIMIT_S, Stage, over
 from kvpoll.runtime import KVPoll
 
 
+def outcome_on(stage):
+    source, target = stage.ready()
+    source.send((0, 1), last=True, first_token=1, prompt_tokens=8)
+    outcome = target.wait(timeout_s=LIMIT_S)
+    over(source, target)
+    return outcome
+
+
 def test_endpoints_serve_with_all_examples():
     with Stage(defects=[LEASE, QUIET, RECEIPT], numbers={"repeat_s": 600}) as stage:
-        stage.served()
+        assert outcome_on(stage) == KVPoll.Success
 
 
 def test_a_declared_timer_fails_a_request_with_its_declared_cause():
@@ -24,7 +32,7 @@ def test_the_name_and_the_durations_of_a_change_need_not_match(tmp_path):
     copy = tmp_path / "other.toml"
     copy.write_text(LEASE.read_text().replace("lasts_s = 30", "lasts_s = 600"))
     with Stage(prefill={"defects": [LEASE]}, decode={"defects": [copy]}) as stage:
-        stage.served()
+        assert outcome_on(stage) == KVPoll.Success
 
 
 @pytest.mark.parametrize(
