@@ -275,7 +275,7 @@ class DeclaredAbortAck(AbortAck, frozen=True):
     name: Name
 
 
-DECLARED: Final = {
+DECLARED: Final[dict[type, type]] = {
     DeclaredKeepAlive: KeepAlive,
     DeclaredKeepAliveAck: KeepAliveAck,
     DeclaredAbortAck: AbortAck,
