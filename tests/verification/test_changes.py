@@ -1,5 +1,7 @@
 """Every tool carries out a change from its one file, and ``kvpoll check`` gives a verdict on it."""
 
+import base64
+import gzip
 import json
 import re
 import shlex
@@ -64,7 +66,8 @@ def test_a_trace_with_declared_words_is_validated_and_drawn(capsys):
     assert main(["run", "happy", *change, "--record", "trace.jsonl"]) in (0, 4)
     assert main(["validate", "trace.jsonl", *change]) in (0, 4)
     assert main(["view", "happy", *change, "--out", "run.html"]) == 0
-    assert "Receipt" in Path("run.html").read_text(encoding="utf-8")
+    [data] = re.findall(r'<script id="data"[^>]*>([^<]*)', Path("run.html").read_text("utf-8"))
+    assert b"ReceiptReceived" in gzip.decompress(base64.b64decode(data))
     capsys.readouterr()
     assert main(["diagram", "receiver", *change]) == 0
     assert "Publishing" in capsys.readouterr().out
