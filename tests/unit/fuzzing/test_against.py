@@ -265,6 +265,15 @@ def test_an_exception_may_move_but_not_change_its_class(cause, kinds):
     assert [change.kind for change in changes_between(Case(), old, new, [])] == kinds
 
 
+def test_a_violation_in_a_deployment_that_was_refused_does_not_claim_that_it_passed():
+    new = Seen(violations=tuple(stopped(Case(), "KeyError in send (a/conn.py:5): 1").violations))
+    befores = [
+        changes_between(Case(), old, new, [])[0].before
+        for old in (Seen(refusal=Refusal("not supported")), Seen())
+    ]
+    assert befores == ["it refuses the deployment", "no such violation"]
+
+
 # -- the order
 
 OPTIONS = "chunks", "mamba", "window", "mla"

@@ -52,6 +52,7 @@ def changes_between(case: Case, old: Seen, new: Seen, hunks: Sequence[Hunk]) -> 
     changes = list(_of_violations(old, new, hunks))
     if old.refusal:
         what = f"the new tree runs what the old one refuses: {_plain(old.refusal.reason)}"
+        changes = [change._replace(before="it refuses the deployment") for change in changes]
         return [*changes, Change("refused", what, old.refusal.reason, "it runs")]
     if old.unfired != new.unfired:
         # The runs had different faults. Only a violation that one of them has caused is news.
