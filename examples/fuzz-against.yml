@@ -30,8 +30,10 @@ jobs:
         run: |
           git clone --depth 1 "$GIT_URL_OF_KVPOLL" "$RUNNER_TEMP/kvpoll"
           python -m venv "$RUNNER_TEMP/venv"
-          "$RUNNER_TEMP/venv/bin/pip" install --no-compile torch==2.13.0 meteorjson blake3 \
-            -r "$RUNNER_TEMP/kvpoll/tests/engines/sglang/requirements.txt" "$RUNNER_TEMP/kvpoll[sim,testing]"
+          # torch's build on PyPI requires its own release of triton.
+          grep -v ^triton "$RUNNER_TEMP/kvpoll/tests/engines/sglang/requirements.txt" > "$RUNNER_TEMP/needs.txt"
+          "$RUNNER_TEMP/venv/bin/pip" install --quiet --no-compile torch==2.13.0 meteorjson blake3 \
+            -r "$RUNNER_TEMP/needs.txt" "$RUNNER_TEMP/kvpoll[sim,testing]"
       - name: Compare
         run: |
           unshare -rn true || sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
