@@ -171,6 +171,8 @@ def _traffic(covered: Covered) -> str:
     whole = f"the whole load of {plural(covered.load, 'request')}"
     if covered.runs_with_whole_load:
         reach = f"{plural(covered.runs_with_whole_load, 'run')} had {whole}"
-    else:
+    elif covered.requests_max < covered.load:
         reach = f"the largest run had {covered.requests_max:,}, and none had {whole}"
+    else:  # A run with drawn traffic can have more requests than the scenario.
+        reach = f"none had {whole}"
     return f"{plural(covered.requests, 'request')}; {reach}"
