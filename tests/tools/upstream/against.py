@@ -213,7 +213,7 @@ def with_tables(page, results):
         "## Reverted fixes",
         "",
         f"Of {len(fixes)}, {differing} showed a difference, and {violating} a new violation. "
-        f"The blind sweep found {blind} of {len(sweeps)}.",
+        f"The blind sweep ran on {len(sweeps)} of them{f', and found {blind}' if sweeps else ''}.",
         "",
         "| Bug | Release | First difference | Cases | Hunks reached | Status | Blind sweep |",
         "|---|---|---|--:|--:|--:|---|",
