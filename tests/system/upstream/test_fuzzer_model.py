@@ -1,7 +1,9 @@
 """What the fuzzer's model has to get right on particular releases: make test-upstream."""
 
+import msgspec
 import pytest
-from tools.upstream.known_bugs import BUGS, close_replayers, violations
+from support import processes
+from tools.upstream.known_bugs import BUGS, close_replayers, in_release, violations
 
 from kvpoll.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
 
@@ -35,9 +37,13 @@ def test_mamba_states_are_cached_as_on_a_gpu():
     assert violations("sglang", "1.0.2", "mooncake", case) == []
 
 
-def test_a_retracted_request_is_computed_again_in_the_room_that_decode_chooses():
+def test_a_retracted_request_is_computed_again_in_the_room_that_decode_chooses(tmp_path):
+    # The fault would excuse a failure, so no invariant shows one.
     steps = (Request(answer=18), Wait(turns=5, until="transfer"), Fault("retract", "decode", 0.5))
-    assert violations("sglang", "1.0.2", "mooncake", Case(steps=steps)) == []
+    saved = {"kvpoll_fuzz": 6, "case": Case(steps=steps)}
+    (path := tmp_path / "case.json").write_bytes(msgspec.json.encode(saved))
+    command = in_release("sglang", "1.0.2", "-m", "kvpoll", "fuzz", "mooncake", "--replay", path)
+    assert "request in room 7001: served" in processes.run(command, limit_s=900).stdout
 
 
 @pytest.mark.parametrize(
