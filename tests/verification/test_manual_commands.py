@@ -34,6 +34,7 @@ NOT_RUN = {
     "/var/log/kvpoll": "it needs the recordings of an engine",
     "prefill.1.jsonl": "it needs the traces of servers",
     "PREFILL_URL": "it needs two servers",
+    "kvpoll check": "the tests of docs/change.md run it",
     "kvpoll up": "it serves for minutes",
     "--states 400000000": "it takes minutes; the matrix has its result",
     "--profile before-sglang-25125": "it only shows the syntax",

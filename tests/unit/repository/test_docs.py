@@ -146,6 +146,10 @@ def test_the_readme_shows_the_current_machine() -> None:
     assert set(rows.splitlines()) <= set(re.findall(r'^  "(.*?)(?:  #|")', receiver, re.MULTILINE))
 
 
+def test_the_readme_shows_the_example_of_a_lease() -> None:
+    assert blocks("README.md", "toml") == [read("examples/changes/lease.toml")]
+
+
 def test_every_engine_option_is_documented() -> None:
     table = read("docs/engine-options.md").partition("\n## ")[0]
     assert first_column(table) == {*options.OPTIONS, *recipes.VLLM_ONLY}
