@@ -47,7 +47,7 @@ def until_first(
     * store: is given each new record as soon as its seed has ended.
     """
     ended = dict(stored)
-    baseline = prepared.baseline and _Baseline(prepared.baseline, seeds, jobs, backend)
+    baseline = _Baseline(prepared.baseline, seeds, jobs, backend) if prepared.baseline else None
     records: Generator[Record] | None = None
     try:
         for index, seed in enumerate(seeds):

@@ -171,7 +171,7 @@ def _fitted(value: Any, topology: Mapping[str, Any]) -> Any:
     if not isinstance(value, str) or not (node := _NODE.fullmatch(value)):
         return value
     sizes = topology.get(_SIDES[node[1]], {})
-    parts = []
+    parts: list[str] = []
     for axis, index in re.findall(r"([A-Za-z]+)(\d+)", value):
         size = sizes.get(axis if parts else "count", 1)
         if size > 1 or not parts:

@@ -46,7 +46,7 @@ class Covered:
 def shrink_first(prepared: Prepared, record: Record, progress: Tell | None = None) -> ShrinkResult:
     """Minimize the run that has ended a hunt."""
     key = ViolationKey.of_json(record["violations"][0])
-    new = prepared.baseline and New(key, prepared.baseline.profile)
+    new = New(key, prepared.baseline.profile) if prepared.baseline else None
     return ShrinkResult.of(prepared, record["seed"], key.invariant, SHRINKING_S, progress, new)
 
 

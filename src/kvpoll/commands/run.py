@@ -207,7 +207,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         # These load the explorer, which a plain run can do without.
         from kvpoll.commands import hunt, run_against
 
-        return (hunt if plan.hunts else run_against).act(plan, arguments, screen)
+        act = hunt.act if plan.hunts else run_against.act
+        return act(plan, arguments, screen)
     if plan.checks and (arguments.real or arguments.engine):
         raise BadInput("--check works in the simulator only; leave out --real and --engine")
     with screen.status("reading the input"):
