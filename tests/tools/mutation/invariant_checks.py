@@ -67,7 +67,7 @@ def _run(scenario: Scenario, profile: Profile | None = None) -> str:
 
 def _run_document(document: dict[str, Any]) -> str:
     scenario = read(document, PROTOCOL)
-    return _run(scenario, PROTOCOL.profile(scenario.profile))
+    return _run(scenario, PROTOCOL.with_defects(scenario.defects).profile(scenario.profile))
 
 
 def _small_run(number: int) -> str:

@@ -98,7 +98,7 @@ def test_an_inline_defect_that_the_profile_omits_is_named(kvpoll: Command, subco
 def test_the_bug_of_the_tutorial_is_seen_in_the_scenario_that_it_names(kvpoll: Command) -> None:
     root = Path(__file__).parents[3]
     tutorial = (root / "docs/library.md").read_text(encoding="utf-8")
-    _, block = re.findall(r"```toml\n(.*?)```", tutorial, re.DOTALL)
+    *_, block = re.findall(r"```toml\n(.*?)```", tutorial, re.DOTALL)
     profile, defect = block.split("\n", 1)
     scenario = (root / "sim" / "scenarios" / "sglang-24772.toml").read_text(encoding="utf-8")
     Path("my-bug.toml").write_text("\n".join([profile, scenario, defect]))
