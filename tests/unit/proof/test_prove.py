@@ -6,6 +6,7 @@ import sys
 from dataclasses import replace
 
 import pytest
+from support.markers import in_ci
 from support.snippets import ROOT, snippets
 from unit.proof.verdicts import REFERENCE, defect_file, results_of
 
@@ -150,24 +151,27 @@ def swallows_errors(state):
         return False
 
 
+UNSUPPORTED = [
+    (swallows_errors, "__mul__"),
+    (lambda state: state.outstanding % -2, "a divisor"),
+    (lambda state: state.outstanding in {1, 2}, "__hash__"),
+    (lambda state: range(state.outstanding), "__index__"),
+    (lambda state: f"{state.outstanding}", "__format__"),
+    (lambda state: 2 << state.outstanding, "a shift"),
+    (lambda state: state.outstanding == 0.0, "a float is used as a Count"),
+    (lambda state: state.arrived == state.expected, "a Count is used as a Mask"),
+    (lambda state: state.arrived > 3, "__gt__"),
+    (lambda state: state.arrived & -2, "negative"),
+    (lambda state: (~state.arrived).bit_count(), "bit_count"),
+    (lambda state: state.cause == "timeout", "cause is examined"),
+    (lambda state: any(state.expected != n for n in [state.expected] * 99), "64 conditions"),
+    (lambda state: state.misspelled, "AttributeError"),
+]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("operation", "reason"),
-    [
-        (swallows_errors, "__mul__"),
-        (lambda state: state.outstanding % -2, "a divisor"),
-        (lambda state: state.outstanding in {1, 2}, "__hash__"),
-        (lambda state: range(state.outstanding), "__index__"),
-        (lambda state: f"{state.outstanding}", "__format__"),
-        (lambda state: 2 << state.outstanding, "a shift"),
-        (lambda state: state.outstanding == 0.0, "a float is used as a Count"),
-        (lambda state: state.arrived == state.expected, "a Count is used as a Mask"),
-        (lambda state: state.arrived > 3, "__gt__"),
-        (lambda state: state.arrived & -2, "negative"),
-        (lambda state: (~state.arrived).bit_count(), "bit_count"),
-        (lambda state: state.cause == "timeout", "cause is examined"),
-        (lambda state: any(state.expected != n for n in [state.expected] * 99), "64 conditions"),
-        (lambda state: state.misspelled, "AttributeError"),
-    ],
+    ("operation", "reason"), in_ci(UNSUPPORTED, UNSUPPORTED[0], UNSUPPORTED[-1])
 )
 def test_an_unsupported_operation_is_never_proved(operation, reason, monkeypatch):
     def was_cleared(state, *_):
@@ -262,6 +266,8 @@ def test_a_liveness_property_that_is_undecided_leaves_no_verdict(monkeypatch, ca
     assert "receiver pages-return" in printed.err
 
 
+@pytest.mark.slow
+@pytest.mark.long
 def test_a_safety_property_that_is_undecided_fails(monkeypatch):
     monkeypatch.setattr(induction, "TEMPLATES_MAX", 3)
     assert not prove().is_proved
