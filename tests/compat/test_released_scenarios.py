@@ -56,6 +56,7 @@ def surprises(path: Path) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_every_bundled_scenario_of_a_release_meets_its_expectations(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

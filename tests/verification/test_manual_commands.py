@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from support.markers import in_ci
 from support.snippets import ROOT, snippets
 
 from kvpoll.cli import main
@@ -101,7 +102,7 @@ def write_my_bug(copied: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", PAGES)
+@pytest.mark.parametrize("page", in_ci(PAGES, *set(PAGES) - {"docs/testing.md"}))
 def test_each_command_has_the_status_of_its_text(page, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     write_readers_files()

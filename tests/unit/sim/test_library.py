@@ -155,7 +155,7 @@ def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
         )
     Path("test_found.py").write_text(FOUND)
     Path("pyproject.toml").write_text(
-        re.search(r"```toml\n(.*?)```", MANUAL, re.DOTALL)[1].replace(
+        re.search(r"```toml\n(\[tool.*?)```", MANUAL, re.DOTALL)[1].replace(
             "tests/my_invariants", "test_manual_3"
         )
     )

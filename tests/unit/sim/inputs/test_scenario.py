@@ -518,7 +518,13 @@ def test_a_fault_that_can_never_come_is_refused(more: str, told: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["happy", "sglang-26912", "sglang-22901", pytest.param("storm", marks=pytest.mark.slow)]
+    "name",
+    [
+        "happy",
+        "sglang-26912",
+        "sglang-22901",
+        pytest.param("storm", marks=[pytest.mark.slow, pytest.mark.long]),
+    ],
 )
 def test_whatever_has_happened_can_be_waited_for(name: str) -> None:
     read, events = load_scenario(find(name), PROTOCOL), []
