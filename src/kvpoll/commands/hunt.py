@@ -173,6 +173,6 @@ def _traffic(covered: Covered) -> str:
         reach = f"{plural(covered.runs_with_whole_load, 'run')} had {whole}"
     elif covered.requests_max < covered.load:
         reach = f"the largest run had {covered.requests_max:,}, and none had {whole}"
-    else:  # A run with drawn traffic can have more requests than the scenario.
+    else:  # A larger count would read as if that run had had the whole load.
         reach = f"none had {whole}"
     return f"{plural(covered.requests, 'request')}; {reach}"
