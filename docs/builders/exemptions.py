@@ -26,8 +26,8 @@ about one rank counts requests by that rank's attempt numbers."""
 def page() -> str:
     """Return the page as Markdown."""
     parts = [PREFACE]
-    for code, invariant in INVARIANTS.items():
-        parts += [f"## {code}", f"{invariant.sentence} {_describe(scopes()[code])}"]
+    for code in INVARIANTS:
+        parts += [f"## {code}", _describe(scopes()[code])]
     return named("\n\n".join(parts)) + "\n"
 
 
@@ -36,7 +36,7 @@ def _describe(scope: Scope) -> str:
     for effect, exemptions in (("Exempted", scope.exempts), ("Relaxed", scope.relaxes)):
         for name, exemption in exemptions.items():
             rows.append([f"`{name}`", effect, exemption.when, exemption.bound])
-    counted = f"It counts the {scope.unit} {scope.subject}"
+    counted = f"The check counts the {scope.unit} {scope.subject}"
     if not rows:
         return f"{counted}, and has no exemption."
     inherited = f" The exemptions of {scope.like} apply too." if scope.like else ""

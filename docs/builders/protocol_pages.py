@@ -29,19 +29,13 @@ PREFACE: Final = f"""# Protocol reference
 <!-- Generated from spec/ by `{COMMAND}`; edit the files there and run it again. -->
 
 [spec/protocol.toml](../spec/protocol.toml) defines the transitions. This page lists the
-[invariants](#invariants) and the known [defects](#defects), and draws the [state
-machines](#machines). The [glossary](glossary.md) explains the terms."""
+[invariants](#invariants), and draws the [state machines](#machines). The [glossary](glossary.md)
+explains the terms. `kvpoll list defects` shows the known [bugs of these tables](defects.md)."""
 
 LEGEND: Final = """A box is a state, and its number is the KVPoll value. A double frame marks a
 terminal state, and a dot the initial one. Each transition is labelled with the facts that trigger
 it, with guards in brackets. Transitions into the same state share a color. Facts listed under
 "stays on" are handled without leaving the state."""
-
-DEFECTS: Final = """A defect is a diff of the protocol, stored in [spec/defects](../spec/defects). A
-[profile](races.md#profiles) is a list of defects, and `kvpoll run NAME --defect DEFECT` adds one to
-a run. Some defects violate an invariant only in combination with others, because the reference
-protocol has several safeguards."""
-
 
 TERMS: Final = (
     "A *room* is the number of a request, an *epoch* identifies one run of a process, and an "
@@ -55,21 +49,11 @@ def page(protocol: Protocol) -> str:
     invariants = [
         (code, invariant.klass, invariant.sentence) for code, invariant in INVARIANTS.items()
     ]
-    defects = []
-    for defect in protocol.defects.values():
-        link = f"[{defect.name}](../spec/defects/{defect.name}.toml)"
-        breaks = ", ".join(defect.breaks)
-        if defect.needs:
-            breaks += f", with {' and '.join(defect.needs)}"
-        defects.append((link, defect.title, breaks, defect.source))
     parts = [
         PREFACE,
         "## Invariants",
         TERMS,
         table(("invariant", "class", "what must hold"), invariants),
-        "## Defects",
-        DEFECTS,
-        table(("defect", "what happens", "violates", "source"), defects),
         "## Machines",
         LEGEND,
         *map(_machine_section, protocol.profile(REFERENCE).roles.values()),

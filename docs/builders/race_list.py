@@ -27,9 +27,10 @@ def tables() -> str:
     modelled = [race for race in races if not race.analogue]
     introduction = (
         f"Of these {len(races)} scenarios, {len(modelled)} model the mechanism of their report. "
-        "Those marked *analogue* share only its symptom."
+        "Those marked *analogue* share only its symptom.\n"
+        "`kvpoll list races SCENARIO` explains a race's cause, and how an analogue differs."
     )
-    table = compact_table(["Report", "Symptom", "Cause", "Violates", "Scenario"], map(_row, races))
+    table = compact_table(["Report", "Symptom", "Violates", "Scenario"], map(_row, races))
     return named("\n".join([introduction, "", *table]))
 
 
@@ -37,11 +38,10 @@ def _row(race: Race) -> list[str]:
     _owner, _, report = race.upstream.partition("/")
     file = f"../sim/scenarios/{find(race.name).relative_to(SCENARIOS).as_posix()}"
     symptom = race.symptom[0].upper() + race.symptom[1:]
-    cause = f"{race.cause} *Analogue:* {race.analogue}." if race.analogue else race.cause
+    remark = " (*analogue*)" if race.analogue else ""
     return [
         f"[{report}]({link(race.upstream)})",
-        f"[{symptom}]({file})",
-        cause,
+        f"[{symptom}]({file}){remark}",
         ", ".join(race.invariants),
         f"`{race.name}`",
     ]
