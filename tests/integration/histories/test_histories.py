@@ -55,7 +55,11 @@ def merit(outcome):
 
 
 def is_conflict(history, outcome, best):
-    """Return whether a row of "Rooms after a drain" in docs/embedding.md allows an outcome."""
+    """Return whether a row of the manual allows an outcome.
+
+    See "Rooms after a drain" in docs/embedding.md, and "Failover without a digest" in
+    docs/api/runtime.md.
+    """
     if "drain" not in history:
         return False
     if outcome.count("w") > best.count("w"):
