@@ -18,7 +18,7 @@ from kvpoll.sim.campaigns import shrink_edits as edits
 from kvpoll.sim.campaigns.behaviour import ViolationKey
 from kvpoll.sim.campaigns.shrink_edits import KeyPath, paths_matching, value_at, with_values
 from kvpoll.sim.inputs.scenario import Scenario
-from kvpoll.sim.inputs.scenario_text import Document, read, write
+from kvpoll.sim.inputs.scenario_text import Document, read
 from kvpoll.sim.outcomes.run_document import document_of
 from kvpoll.sim.simulator.run import Progress, Run
 from kvpoll.sim.simulator.world import Enough
@@ -235,7 +235,8 @@ class _Complexity(NamedTuple):
     sum_of_numbers: float
 
 
-def _complexity(scenario: Scenario, text: str) -> _Complexity:
+def _complexity(scenario: Scenario) -> _Complexity:
+    text = scenario.source.text
     topology = scenario.topology
     disorder_of_faults = 0.0
     for fault in scenario.faults:
@@ -304,7 +305,7 @@ class _Shrinker:
         self.tried = 0
         self.crashed = 0
         self.best = edits.with_defaults(judge.document, read(judge.document, judge.protocol))
-        self._best_complexity = _complexity(read(self.best, judge.protocol), write(self.best))
+        self._best_complexity = _complexity(read(self.best, judge.protocol))
 
     def leap(self) -> None:
         """Try the large steps that most failures allow, so that the many small ones are cheap.
@@ -317,8 +318,7 @@ class _Shrinker:
         self._activity = "ranks"
         fired = edits.without_idle(self.best, judge.violation.t, judge.unfired)
         engines = judge.victim and (*judge.victim.prefill, *judge.victim.decode)
-        if not any(map(self._try, edits.on_small_clusters(fired, engines or ()))):
-            self._repeat("ranks", edits.with_fewer_ranks)
+        any(map(self._try, edits.on_small_clusters(fired, engines or ())))
         self._thin_out()
 
     def _thin_out(self) -> None:
@@ -354,13 +354,13 @@ class _Shrinker:
 
     def _try(self, candidate: Document) -> bool:
         """Make a candidate the best one if it is simpler and still fails. Returns whether it is."""
-        text = write(candidate)
-        if hash(text) in self._hashes_of_tried:
+        key = hash(repr(candidate))
+        if key in self._hashes_of_tried:
             return False
-        self._hashes_of_tried.add(hash(text))
+        self._hashes_of_tried.add(key)
         try:
             scenario = read(candidate, self._judge.protocol)
-            complexity = _complexity(scenario, text)
+            complexity = _complexity(scenario)
             if complexity >= self._best_complexity:
                 return False
             if time.monotonic() > self._deadline_s:
@@ -414,4 +414,5 @@ class _Shrinker:
             has_improved = True
             while has_improved:
                 reduced = {path: reduce(value_at(self.best, path)) for path in paths}
-                has_improved = self._try(with_values(self.best, reduced))
+                is_same = all(value_at(self.best, path) == reduced[path] for path in paths)
+                has_improved = not is_same and self._try(with_values(self.best, reduced))
