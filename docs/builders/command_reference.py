@@ -94,7 +94,8 @@ def _spelling(action: argparse.Action) -> str:
 
     argparse's own usage text differs between Python versions and terminal widths.
     """
-    value = f"{{{','.join(action.choices)}}}" if action.choices else str(action.metavar)
+    names = action.metavar if isinstance(action.metavar, tuple) else [str(action.metavar)]
+    value = f"{{{','.join(action.choices)}}}" if action.choices else " ".join(names)
     if action.option_strings:
         flags = ", ".join(action.option_strings)
         return flags if action.nargs == 0 else f"{flags} {value}"
