@@ -1,5 +1,5 @@
 """Wherever one SGLang server ends a request, the other ends it too. No router cancels anything, and
-the timeouts are SGLang's 300 s. The list of places is in docs/sglang-reference.md.
+the timeouts are SGLang's 300 s.
 """
 
 from __future__ import annotations

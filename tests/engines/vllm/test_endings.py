@@ -1,5 +1,5 @@
 """Wherever vLLM's decode ends a request, prefill frees its blocks. Prefill has answered by then, so
-no router can cancel it. The list of places is in docs/vllm.md.
+no router can cancel it.
 """
 
 from __future__ import annotations

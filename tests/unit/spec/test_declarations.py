@@ -5,7 +5,9 @@ import re
 import pytest
 from support.changes import EXAMPLES, profile_of
 
+from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.roles import Machines
 
 HEAD = 'format = 3\ntitle = "t"\nmessages.Hello = { to = "sender" }\n'
 TIMER = "timers.grace = { lasts_s = 9, during = ['Failed', 'Transferring'] }\n"
@@ -55,3 +57,15 @@ def test_a_timer_may_free_pages_that_no_write_can_reach(tmp_path):
 def test_the_examples_load_together():
     profile = profile_of(*sorted(EXAMPLES.glob("*.toml")))
     assert set(profile.declared_timers) == {"lease_s", "heartbeat_s", "repeat_s"}
+
+
+def test_a_room_may_not_enter_a_state_that_no_engine_can_poll(tmp_path):
+    others = [fact for fact in load().roles["receiver"].facts if fact != "SetupFinished"]
+    rows = "".join(f"{fact} = ['+ Parked ignored']\n" for fact in others)
+    path = tmp_path / "mine.toml"
+    path.write_text(
+        "title = 't'\n[receiver]\nstates = ['Parked']\n"
+        f"SetupFinished = ['+ Failed -> Parked', '+ Parked ignored']\n{rows}"
+    )
+    with pytest.raises(BadInput, match=r"mine\.toml:4: .* declare it as a substate"):
+        Machines(load(), profile_of(path))
