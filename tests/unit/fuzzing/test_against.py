@@ -265,6 +265,15 @@ def test_an_exception_may_move_but_not_change_its_class(cause, kinds):
     assert [change.kind for change in changes_between(Case(), old, new, [])] == kinds
 
 
+@pytest.mark.parametrize("unfired_in", ["old", "new"])
+def test_no_violation_is_gone_where_a_fault_fired_in_only_one_tree(unfired_in):
+    """A hold names a function, so after a rename only one tree has it."""
+    violations = tuple(stopped(Case(), "KeyError in send (a/conn.py:5): 1").violations)
+    runs = {"old": Seen(violations=violations), "new": Seen()}
+    runs[unfired_in] = runs[unfired_in]._replace(unfired=frozenset({"thread_hold"}))
+    assert changes_between(Case(), *runs.values(), []) == []
+
+
 def test_a_violation_in_a_deployment_that_was_refused_does_not_claim_that_it_passed():
     new = Seen(violations=tuple(stopped(Case(), "KeyError in send (a/conn.py:5): 1").violations))
     befores = [

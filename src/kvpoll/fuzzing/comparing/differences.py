@@ -55,9 +55,8 @@ def changes_between(case: Case, old: Seen, new: Seen, hunks: Sequence[Hunk]) -> 
         changes = [change._replace(before="it refuses the deployment") for change in changes]
         return [*changes, Change("refused", what, old.refusal.reason, "it runs")]
     if old.unfired != new.unfired:
-        # The runs had different faults. Only a violation that one of them has caused is news.
-        hidden = "gone" if new.unfired else None
-        return [change for change in changes if change.kind != hidden]
+        # The runs had different faults. That can expose a violation, but does not show a fix.
+        return [change for change in changes if change.kind != "gone"]
     if old.behaviour and new.behaviour and all(change.kind == "renamed" for change in changes):
         changes += _of_behaviour(old.behaviour, new.behaviour)
     return changes
