@@ -82,7 +82,7 @@ HEADLINES: Final = (
         "hunting",
         "held-out races on TP8, --first: found in 10 CPU s",
         "Known races that `run --swarm --first` finds in 10 CPU seconds",
-        "26 races that it was not tuned on, on 4 x TP8 and 2 x DP16. The plain swarm finds 10",
+        "28 races that it was not tuned on, on 4 x TP8 and 2 x DP16. The plain swarm finds 10",
     ),
     Headline(
         "exploring",
