@@ -163,6 +163,7 @@ def test_the_stand_ins_have_the_parameters_of_the_real_calls():
 
 
 def test_the_hand_written_case_of_the_manual_aborts_during_a_transfer(tmp_path):
-    (path := tmp_path / "case.json").write_text(snippets("docs/fuzz-reference.md", "json")[-1])
+    (case,) = (text for text in snippets("docs/fuzz-reference.md", "json") if "topology" in text)
+    (path := tmp_path / "case.json").write_text(case)
     kinds = [type(each).__name__ for each in replay("NixlConnector", path).events]
     assert kinds.index("FaultBegan") < kinds.index("GivenUp") < kinds.index("FaultEnded")
