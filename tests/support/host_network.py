@@ -108,6 +108,11 @@ class Host(Namespace):
         """
         time.sleep((CONNECT_LIMIT_MS + RECONNECT_MAX_MS) / 1000)
 
+    def received(self):
+        """Return how many bytes this host's link has received."""
+        lines = Path(f"/proc/{self.holder.pid}/net/dev").read_text().splitlines()
+        return next(int(line.split()[1]) for line in lines if line.split()[0] == "eth0:")
+
     def limit(self, mbit):
         """Slow down what this host receives, so that a fault can hit the middle of a write."""
         self.network.sh(

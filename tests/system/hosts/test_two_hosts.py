@@ -52,8 +52,14 @@ class Pair:
 
     def in_the_middle_of_a_write(self, room):
         self.decode.limit(100)
+        before = self.decode.received()
         self.admit(room, LONG)
-        assert until(lambda: self.decode.call("arrived", room), "the first bytes") < LONG
+        # Packed bytes reach the pages only when a whole buffer has been read.
+        until(
+            lambda: self.decode.call("arrived", room) or self.decode.received() > before + 2**21,
+            "the first bytes",
+        )
+        assert self.decode.received() < before + LONG * 2**14
 
     def doctor(self, *more):
         page = (ROOT / "docs/qualify.md").read_text(encoding="utf-8")
