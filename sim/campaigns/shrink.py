@@ -318,7 +318,9 @@ class _Shrinker:
         self._activity = "ranks"
         fired = edits.without_idle(self.best, judge.violation.t, judge.unfired)
         engines = judge.victim and (*judge.victim.prefill, *judge.victim.decode)
-        any(map(self._try, edits.on_small_clusters(fired, engines or ())))
+        for candidate in edits.on_small_clusters(fired, engines or ()):
+            if self._try(candidate):
+                break
         self._thin_out()
 
     def _thin_out(self) -> None:
