@@ -23,6 +23,7 @@ WITH_LIBFABRIC = pytest.mark.parametrize(
 ONE_SIDED = pytest.mark.parametrize("transport", ["nixl", "mooncake", *libfabric.IF_INSTALLED])
 LONG = 1000
 """Pages of a request of 16 MiB, which takes over a second at 100 Mbit/s."""
+LONG_BYTES = LONG * 16 * 1024
 
 
 class Pair:
@@ -54,12 +55,13 @@ class Pair:
         self.decode.limit(100)
         before = self.decode.received()
         self.admit(room, LONG)
+        begun = before + LONG_BYTES // 8
         # Packed bytes reach the pages only when a whole buffer has been read.
         until(
-            lambda: self.decode.call("arrived", room) or self.decode.received() > before + 2**21,
+            lambda: self.decode.call("arrived", room) or self.decode.received() > begun,
             "the first bytes",
         )
-        assert self.decode.received() < before + LONG * 2**14
+        assert self.decode.received() < before + LONG_BYTES
 
     def doctor(self, *more):
         page = (ROOT / "docs/qualify.md").read_text(encoding="utf-8")
