@@ -11,6 +11,7 @@ run fails after ``LIMIT_S``.
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 from collections.abc import Callable, Collection
@@ -108,10 +109,14 @@ class Switcher:
     def run(self) -> None:
         """Run until no thread can go on. Adopted threads are then free again."""
         self.is_running = True
-        self._pass_on()
-        assert self._over.wait(LIMIT_S), (
-            "a thread waits for something that the switcher does not know"
-        )
+        # The collector would run an earlier run's ``__del__`` at a line that no seed chooses.
+        gc.disable()
+        try:
+            self._pass_on()
+            is_over = self._over.wait(LIMIT_S)
+        finally:
+            gc.enable()
+        assert is_over, "a thread waits for something that the switcher does not know"
         self.is_running = False
         spawned = {thread.name for thread in self._threads}
         self.problems += [
