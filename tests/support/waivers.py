@@ -30,7 +30,7 @@ LAST_LEG_S = 15
 SGLANG_TIMEOUT_S = 300
 """The longest that an adapter's prefill waits for decode's pages."""
 
-ONE_FOR_EACH_ROOM = {"rooms", "leases", "aux_rows", "dropped", "room_numbers"}
+ONE_FOR_EACH_ROOM = {"rooms", "requests", "leases", "aux_rows", "dropped", "room_numbers"}
 BOOKKEEPING = {"timers", "rooms_by_peer", "peers", "publications", "untold", "endings", "pins"}
 """The tables in which a quarantined room stays."""
 

@@ -16,6 +16,7 @@ from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.hooks import DecodeHooks
 from kvpoll.sim.inputs.topology import TRANSPORTS
+from kvpoll.sim.schedulers.direct import DirectDecode
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.receipts import Receipts
@@ -283,3 +284,16 @@ def test_only_the_quarantines_of_a_transport_without_a_fence_are_waived():
     events = []
     assert broken(run(crash, **unfenced, events=events, hooks=[LeaksOnePage])) == {"R1"}
     assert any("left on an idle node" in text for text in beyond_quarantines(unfenced, events))
+
+
+def test_a_direct_engine_may_keep_one_request_for_each_quarantined_room(monkeypatch):
+    crash = {"kind": "rank_crash", "target": "P0", "for_s": 5, "trigger": {"event": "WritePosted"}}
+    unfenced = {"topology": {"transport": "unfenced", "scheduler": "direct"}}
+    events = []
+    assert broken(run(crash, **unfenced, events=events)) == {"R1"}
+    assert beyond_quarantines(unfenced, events) == []
+
+    monkeypatch.setattr(DirectDecode, "retire", lambda worker, call: None)
+    events = []
+    run(crash, **unfenced, events=events)
+    assert any("in requests" in text for text in beyond_quarantines(unfenced, events))
