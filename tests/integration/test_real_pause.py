@@ -106,15 +106,21 @@ BYTES_PER_S = 6e6
 NO_FENCE = {"fence_after_s": 600}
 """Decode could refuse bytes that come over tcp. With this it waits for the writer, as over shm."""
 
+NO_SUSPICION = {"heartbeat_max_silent": 100}
+"""Decode closes the connection of a suspected writer, and a busy machine makes the pause that long."""
+
 
 @contextlib.contextmanager
-def slow_cluster(folder: Path, transport: str, **settings: Any) -> Iterator[Cluster]:
+def slow_cluster(
+    folder: Path, transport: str, numbers: dict[str, Any] | None = None, **settings: Any
+) -> Iterator[Cluster]:
     """Run two prefill ranks that write slowly, and a decode rank with pages for two prompts."""
     with Cluster(
         folder,
         transport=transport,
         bytes_per_s=BYTES_PER_S,
         speed=5.0,
+        numbers=NO_SUSPICION | (numbers or {}),
         layout=replace(PAGE, head_dim=256),
         prefill=EngineShape(count=2, kv_pages=32, rows=32),
         decode=EngineShape(kv_pages=2 * PROMPT_PAGES, rows=32),
