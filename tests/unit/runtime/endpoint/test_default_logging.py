@@ -21,6 +21,7 @@ FAILS = "decode.note_failure('no such model')"
         ("", "pass", 0),
         ("logging.basicConfig()", FAILS, 1),
         ("logging.basicConfig(filename='log')", FAILS, 0),
+        ("logging.getLogger('kvpoll').addHandler(logging.NullHandler())", FAILS, 0),
         ("from kvpoll.runtime import logs; logs.stop(logs.to_json())", FAILS, 1),
     ],
 )
