@@ -1,7 +1,7 @@
 # The suites and measurements that need no engine.
 
 # transformers has a folder of its own: inside the environment, it would change what mypy and the tests see.
-TRANSFORMERS := $(VENV)/transformers-5.23.0
+TRANSFORMERS := $(VENV)/transformers-5.27.1
 $(TRANSFORMERS)/.unpacked: | $(DEMO_STAMP)
 	$(INSTALL_TORCH)
 	@echo 'Installing transformers into $(@D) ...'
