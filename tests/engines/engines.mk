@@ -6,7 +6,7 @@
 
 # A suite is one call of pytest on its FILES.
 SUITES := test-adapter test-pair test-deployments test-release test-startup test-isolation test-load-formats test-plugins \
-    test-dynamo test-frontends test-day test-watch test-watch-day test-recipes test-doctor test-alone
+    test-dynamo test-frontends test-upgrade test-day test-watch test-watch-day test-recipes test-doctor test-alone
 OF_AN_ENGINE := $(SUITES) pair-gaps check-newest incidents incidents-rust day combinations sweep watch-sweep fuzz-gate confirm-findings
 RELEASES := $(RELEASE:others=$($(ENGINE).others))
 FOR_EACH = failed=0; for each in $(2); do $(MAKE) --no-print-directory $@ $(1)=$$each || failed=1; done; exit $$failed
@@ -36,6 +36,8 @@ FUZZED := NixlConnector
 FUZZED_OWN := KvpollConnector
 # The release in which the fuzzer has made its recorded findings.
 FOUND_IN := 0.36.0
+# The newest release that kvpoll's last release supports.
+WITH_LAST_KVPOLL := 0.36.0
 test-watch test-watch-day test-doctor pair-gaps test-day day combinations incidents watch-sweep confirm-findings: WITH = nixl
 test-isolation: WITH = nixl mooncake
 test-frontends: WITH = dynamo
@@ -48,17 +50,20 @@ BUILT_IN := mooncake
 FUZZED := mooncake nixl
 FUZZED_OWN := kvpoll
 FOUND_IN := 1.0.1
+WITH_LAST_KVPOLL := 1.0.1
+RUST_UPGRADE := tests/engines/frontends/test_sglang.py::test_the_last_release_pairs_with_this_one
 # SGLang serves /v1/responses only with this package.
 test-watch-day test-day day combinations: WITH = harmony
 endif
 
 test-pair test-frontends test-watch test-recipes incidents incidents-rust sweep watch-sweep: RELEASE = newest
 test-dynamo: RELEASE = $(firstword $($(ENGINE).others))
+test-upgrade: RELEASE = $(WITH_LAST_KVPOLL)
 confirm-findings fuzz-gate: RELEASE = $(FOUND_IN)
 test-dynamo: WITH = dynamo dynamo-image $(if $(filter vllm,$(ENGINE)),nixl)
 test-load-formats: WITH = loaders
 test-plugins: WITH = plugins
-test-deployments test-doctor test-alone test-frontends test-day test-watch-day day combinations: $(ROUTERS)
+test-deployments test-doctor test-alone test-frontends test-upgrade test-day test-watch-day day combinations: $(ROUTERS)
 test-pair sweep watch-sweep: export PYTHONHASHSEED = 0
 test-recipes: export VLLM_LOGGING_LEVEL = ERROR
 test-load-formats test-day test-watch-day day combinations: export PYTHONWARNINGS = ignore
@@ -86,7 +91,9 @@ test-plugins: FILES = $(BOTH)/test_known_plugins.py
 ## test-dynamo: behind Dynamo, with the commands of docs/dynamo.md and the plugins of its image
 test-dynamo: FILES = $(BOTH)/test_dynamo.py tests/engines/watch/test_under_dynamo.py
 ## test-frontends: behind the Rust frontend
-test-frontends: FILES += tests/engines/frontends
+test-frontends: FILES += tests/engines/frontends $(RUST_UPGRADE:%=--deselect=%)
+## test-upgrade: in a pair with kvpoll's last release, on an engine release that both support
+test-upgrade: FILES = $(OWN)/deployments/test_upgrade.py $(RUST_UPGRADE)
 ## test-day: the short episodes of an ordinary day, beside the built-in connector
 test-day: FILES = $(BOTH)/test_day.py $(BOTH)/test_first_combination.py
 ## test-watch: the watcher, on stock servers
