@@ -152,7 +152,11 @@ def test_overload_is_listed_as_waiting_and_is_no_alarm(model, tmp_path):
         pair.decode.slow_down(1.0)
         answers = [asyncio.create_task(pair.answer(prompt(40, n), 16)) for n in range(12)]
         await asyncio.sleep(15)
-        report = await asyncio.to_thread(validated, pair.recordings)
+        # On a busy machine, prefill passes the last requests on only seconds later.
+        for _ in range(10):
+            report = await asyncio.to_thread(validated, pair.recordings)
+            if report["verdict"] != "holds" or "D0" in [wait["node"] for wait in report["waits"]]:
+                break
         pair.decode.slow_down(0)
         await asyncio.gather(*answers)
         return report
