@@ -43,6 +43,8 @@ LENGTHS = range(8, 300)
 """Up to three chunks. At page size 1, the longest have their pages packed."""
 
 IS_NEWEST = Version(sglang.__version__).release >= (1, 0)
+DROPS_LATE_PAGES = Version(sglang.__version__).release >= (1, 0, 2)
+"""Prefill remembers the rooms that it has cleared, so decode's pages do not create them again."""
 RELEASE_TIMEOUT = "SGLANG_DISAGGREGATION_DEFERRED_DECODE_KV_RELEASE_TIMEOUT"
 WAITING_TIMEOUT = "SGLANG_DISAGGREGATION_WAITING_TIMEOUT"
 FIRST_REPLICAS_ROOM = 1_000_000
@@ -222,7 +224,7 @@ def test_after_prefill_is_killed_the_report_lists_who_waits_for_it(model, tmp_pa
     assert report["verdict"] == "holds"
 
 
-def test_three_rules_that_sglang_breaks_are_reported(model, tmp_path):
+def test_the_rules_that_sglang_breaks_are_reported(model, tmp_path):
     async def abort_early(pair):
         fields = pair.meeting() | {"rid": "early"}
         prefill = leg(pair.prefill, prompt(50), 2, **fields)
@@ -253,7 +255,8 @@ def test_three_rules_that_sglang_breaks_are_reported(model, tmp_path):
 
     with stock_pair(model, tmp_path) as pair:
         report = asyncio.run(disturb(pair))
-    assert sorted(kinds(report)) == ["loop_ended", "room_recreated", "room_shared"]
+    leak = [] if DROPS_LATE_PAGES else ["room_recreated"]
+    assert sorted(kinds(report)) == ["loop_ended", *leak, "room_shared"]
     assert sorted(report["wrong_kv"]) == ["first", "second"]
 
 
