@@ -68,8 +68,8 @@ HEADLINES: Final = (
     ),
     Headline(
         "scheduler",
-        "the watcher on vLLM, NIXL, 512 tokens, 20 a second: GIL time",
-        "NixlConnector's GIL time with the watcher, beside that without",
+        "the watcher on SGLang, NIXL, 512 tokens, 20 a second: GIL time",
+        "The GIL time of SGLang's NIXL backend with the watcher, beside that without",
         "The same",
     ),
     Headline(
