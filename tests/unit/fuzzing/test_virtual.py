@@ -52,6 +52,18 @@ def threads(clock=time.monotonic):
     yield select.select([bell], [], [])[0] == [bell], os.eventfd_read(bell), LOCAL.name
 
 
+def blocked_coroutines():
+    """One thread's coroutine runs while that of another blocks its loop."""
+
+    async def block(seconds):
+        own = asyncio.current_task()
+        time.sleep(seconds)
+        return asyncio.current_task() is own
+
+    with ThreadPoolExecutor(2) as pool:
+        yield from pool.map(lambda seconds: asyncio.run(block(seconds)), (0.05, 0.02))
+
+
 def streams():
     yield raised(socket.create_connection, ("127.0.0.1", 5555))
     server = socket.create_server(("127.0.0.1", 5555))
@@ -137,7 +149,7 @@ def on_kernel(story):
 
 
 def test_programs_give_the_same_results_as_on_the_operating_system():
-    programs = (threads, streams, http, pipelines, replies)
+    programs = (threads, blocked_coroutines, streams, http, pipelines, replies)
 
     def results_of(program, kernel, _requests):
         results = []

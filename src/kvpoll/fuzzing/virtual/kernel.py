@@ -14,7 +14,7 @@ import random
 import threading
 import time
 import traceback
-from asyncio import AbstractEventLoop, events
+from asyncio import AbstractEventLoop, events, tasks
 from collections.abc import Callable, Hashable, Iterable
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -91,7 +91,7 @@ class Task:
     * is_resting, rests: whether it is in ``rest`` now, and how often it has been.
     * polls: how many polls have found nothing since it last waited.
     * runs: how often it has run since the clock last moved. total_runs: since it began.
-    * event_loop: its running asyncio loop, while it waits.
+    * event_loop, async_task: its running asyncio loop and that loop's current task, while it waits.
     """
 
     def __init__(self, process: Process, thread: threading.Thread, is_main: bool = False) -> None:
@@ -109,6 +109,7 @@ class Task:
         self.runs = 0
         self.total_runs = 0
         self.event_loop: AbstractEventLoop | None = None
+        self.async_task: tasks.Task[Any] | None = None
         self.greenlet = greenlet(self._run, process.kernel.player)
 
         # What ``threading`` would do in a new native thread.
@@ -350,13 +351,19 @@ class Kernel(dict[str, Process]):
         self.enter(task.process)
         running.task = task
         task.total_runs += 1
-        # asyncio keeps the running loop for each native thread, and all tasks share one.
+        # All tasks share one native thread, for which asyncio keeps the running loop, and from
+        # Python 3.14 on also the current task.
         if task.event_loop is not None:
             events._set_running_loop(task.event_loop)
+            if task.async_task is not None:
+                tasks._enter_task(task.event_loop, task.async_task)
         task.greenlet.switch()
         running.task = None
         task.event_loop = events._get_running_loop()
         if task.event_loop is not None:
+            task.async_task = tasks.current_task(task.event_loop)
+            if task.async_task is not None:
+                tasks._leave_task(task.event_loop, task.async_task)
             events._set_running_loop(None)
 
     def enter(self, process: Process) -> None:
